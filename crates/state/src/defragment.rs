@@ -25,8 +25,9 @@ use cairn_model::proto::v1;
 use cairn_model::table::{Read, TABLES, Table};
 use redb::{Database, Durability};
 
-use crate::machine::{HEAD, StateReader, open_database, read_head, remove_file};
-use crate::table::{Rows, View};
+use crate::database::{HEAD, open_database, read_head, remove_file};
+use crate::machine::StateReader;
+use crate::table::{Rows, View, make_tables};
 
 /// The name of the new file. It has the prefix of all state files.
 pub(crate) const NEW_FILE: &str = "state-defragmented.redb";
@@ -216,10 +217,10 @@ impl Copy {
     /// Copies changed rows. With `last`, also stores the digest in the copy's head and commits durably.
     fn changes(&mut self, view: &View, changes: &Changes, last: bool) -> Result<(), Fault> {
         let mut txn = self.db.begin_write().context(what)?;
+        make_tables(&txn)?;
         {
             let mut rows = Rows::new(&txn, self.digest);
             copy_changes(view, &mut rows, changes)?;
-            rows.make_tables()?;
             self.digest = rows.digest();
             if last {
                 let mut head = txn.open_table(HEAD).context(what)?;

@@ -55,7 +55,7 @@ impl Cursor {
     pub fn advance(&mut self, head: &Head, rows: &View) -> Option<Changed> {
         let to = Index(head.applied_index);
         let from = self.0.replace(to)?;
-        let inner = rows.feed()?.lock();
+        let inner = rows.feed().lock();
         if from < inner.complete_after || from > to {
             return None;
         }

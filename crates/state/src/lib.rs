@@ -23,6 +23,7 @@ pub mod check;
 pub mod command;
 pub mod credential;
 pub mod damage;
+mod database;
 pub mod defragment;
 pub mod digests;
 mod disconnect;
@@ -46,7 +47,7 @@ pub mod scheduling;
 pub mod secret;
 pub mod service;
 pub mod session;
-mod shared_view;
+
 pub mod snapshot;
 pub mod table;
 pub mod task;

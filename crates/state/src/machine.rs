@@ -1,12 +1,12 @@
 //! The database of the replicated state and the one way to change it.
 //!
-//! Entries are applied in redb transactions that are not durable by themselves: the log is. A durable checkpoint is
-//! taken every [`CHECKPOINT_ENTRIES_MAX`] entries or [`CHECKPOINT_BYTES_MAX`] bytes; after a crash the database is
-//! as of the last one and the log is replayed from there. Applied index and term, sessions, membership and every
-//! other row change in the same transaction, so what is replayed is exactly what is missing.
+//! Entries change a write buffer, or redb transactions that are not durable by themselves: the log is. A durable
+//! checkpoint is taken every [`CHECKPOINT_ENTRIES_MAX`] entries or [`CHECKPOINT_BYTES_MAX`] bytes; after a crash the
+//! database is as of the last one and the log is replayed from there. Applied index and term, sessions, membership and
+//! every other row change in the same transaction, so what is replayed is exactly what is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
 use bytes::Bytes;
@@ -14,22 +14,19 @@ use cairn_model::consensus::StateMachine;
 use cairn_model::entry::{Body, Entry, Outcome, Step};
 use cairn_model::error::{Context, Fault};
 use cairn_model::ids::{Address, Index, NodeId, Term};
-use cairn_model::io::{Disk, Wanted, open_for_database};
-use cairn_model::limits::{
-    ANSWERS_BYTES_MAX, CHECKPOINT_BYTES_MAX, CHECKPOINT_ENTRIES_MAX, READ_BYTES_MAX, STATE_CACHE_BYTES,
-};
+use cairn_model::io::{Disk, Wanted};
+use cairn_model::limits::{ANSWERS_BYTES_MAX, CHECKPOINT_BYTES_MAX, CHECKPOINT_ENTRIES_MAX, READ_BYTES_MAX};
 use cairn_model::proto::v1;
 use cairn_model::time::ClusterTime;
 use prost::Message;
-use redb::{
-    Builder, Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend as _, StorageError,
-    TableDefinition,
-};
+use redb::{Database, Durability, WriteTransaction};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::auth::Auth;
 use crate::budget::Budget;
 use crate::damage::{self, Found};
+use crate::database::{HEAD, STATE_PREFIX, open_checked, open_database, read_head};
+pub use crate::database::{file_bytes, file_name, index_of_file};
 use crate::defragment::{Changes, Defragmenter, NEW_FILE, Noted, Notes, copy_changes, not_written};
 use crate::digests::Digests;
 use crate::executor::Registry;
@@ -37,96 +34,11 @@ use crate::feed::{Change, Feed};
 use crate::kv::KeyIndex;
 use crate::meter::Meter;
 use crate::progress::Position;
-use crate::shared_view::SharedView;
-use crate::table::Table;
-use crate::table::{Rows, View, full_digest};
+use crate::table::{self, Layers, Rows, Table, View, full_digest};
 use crate::{command, event, executor, format, member};
 
-/// The name prefix of state files.
-const STATE_PREFIX: &str = "state-";
-
-pub(crate) const HEAD: TableDefinition<'static, (), &[u8]> = TableDefinition::new("head");
-
-/// The file that holds the state installed from the snapshot at `index`, or built by applying from the first entry on
-/// if that is 0.
-pub fn file_name(index: Index) -> String {
-    format!("{STATE_PREFIX}{index}.redb")
-}
-
-/// The inverse of [`file_name`].
-pub fn index_of_file(name: &str) -> Option<Index> {
-    name.strip_prefix(STATE_PREFIX)?.strip_suffix(".redb")?.parse().ok().map(Index)
-}
-
-/// The total size of the state files, in bytes.
-///
-/// # Errors
-/// An I/O error.
-pub fn file_bytes(disk: &dyn Disk) -> std::io::Result<u64> {
-    let names = disk.list()?;
-    let size = |name: &String| match disk.size(name) {
-        // The file was replaced after it was listed.
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
-        size => size,
-    };
-    names.iter().filter(|name| name.starts_with(STATE_PREFIX)).map(size).sum()
-}
-
-/// Removes a state file, if it exists.
-pub(crate) fn remove_file(disk: &dyn Disk, name: &str) -> Result<(), Fault> {
-    let what = || format!("remove {name} in {}", disk.describe());
-    if disk.list().context(what)?.iter().any(|other| other == name) {
-        disk.remove(name).context(what)?;
-    }
-    Ok(())
-}
-
-pub(crate) fn open_database(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
-    open_as_left(disk, name).map(|(db, _)| db)
-}
-
-/// Opens a database, and also returns whether it was shut down cleanly. In that case redb has not verified its pages.
-fn open_as_left(disk: &dyn Disk, name: &str) -> Result<(Database, bool), Fault> {
-    let what = || format!("open {name} in {}", disk.describe());
-    // A state built from the first log entry can be rebuilt by replay.
-    let backend = open_for_database(disk, name, name == file_name(Index(0))).context(what)?;
-    let is_new = backend.len().context(what)? == 0;
-    let repaired = Arc::new(AtomicBool::new(false));
-    let mut builder = Builder::new();
-    builder.set_cache_size(STATE_CACHE_BYTES);
-    let note = repaired.clone();
-    builder.set_repair_callback(move |_| note.store(true, Ordering::Relaxed));
-    let db = builder.create_with_backend(backend).context(what)?;
-    let repaired = repaired.load(Ordering::Relaxed);
-    sometimes!(repaired, "a state was opened that had not been closed");
-    sometimes!(!repaired && !is_new, "a state was opened that had been closed");
-    Ok((db, !repaired && !is_new))
-}
-
-/// Opens a database and verifies all its pages, to detect corruption at rest.
-fn open_checked(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
-    let (mut db, was_closed) = open_as_left(disk, name)?;
-    if !was_closed {
-        return Ok(db);
-    }
-    match db.check_integrity() {
-        Ok(is_clean) => {
-            if !is_clean {
-                tracing::warn!(name, place = disk.describe(), "the record of free pages was wrong and is rebuilt");
-            }
-            Ok(db)
-        }
-        Err(DatabaseError::Storage(StorageError::Corrupted(why))) => {
-            sometimes!("a state that had been closed was found to have rotted");
-            // Closing it would write to it.
-            std::mem::forget(db);
-            let place = disk.describe();
-            let what = format!("{name} in {place} is damaged; remove this member, run `cairn reset`, and join again");
-            Err(Fault::because(what, why))
-        }
-        Err(error) => Err(error).context(|| format!("check {name} in {}", disk.describe())),
-    }
-}
+/// A larger batch is worth a commit of its own, and bypasses the write buffer.
+const BUFFERED_COMMANDS_MAX: usize = 32;
 
 /// The context in which one batch of entries is applied.
 pub(crate) struct Apply<'txn> {
@@ -162,8 +74,6 @@ pub struct State {
     disk: Arc<dyn Disk>,
     /// The file's name.
     name: String,
-    /// Declared before the database, so that it is dropped first.
-    shared: SharedView,
     /// The current store, shared with readers.
     current: Current,
     store: Store,
@@ -186,43 +96,55 @@ pub struct State {
     interrupted: Option<Position>,
 }
 
-/// A database with its in-memory key index and permissions.
+/// The state as of the last applied batch.
 #[derive(Clone)]
 struct Store {
-    db: Arc<Database>,
-    index: Arc<RwLock<KeyIndex>>,
-    auth: Arc<Auth>,
+    latest: Arc<(v1::Head, View)>,
 }
 
 impl Store {
-    fn new(db: Database, head: &v1::Head) -> Result<Self, Fault> {
-        let index = load_index(&db, head)?;
-        let rows = View::new(db.begin_read().context(|| "read the users".into())?, Arc::default());
-        let auth = Arc::new(Auth::load(&rows, head)?);
-        drop(rows);
-        Ok(Self { db: Arc::new(db), index: Arc::new(RwLock::new(index)), auth })
+    fn new(layers: Layers, head: &v1::Head, index: KeyIndex, feed: &Arc<Feed>) -> Result<Self, Fault> {
+        let auth = Arc::new(Auth::load(&layers, head)?);
+        let view = View::new(layers, Arc::new(RwLock::new(index)), auth, feed.clone());
+        Ok(Self { latest: Arc::new((head.clone(), view)) })
     }
 
-    fn members(&self) -> Result<Vec<v1::Member>, Fault> {
-        member::all(&View::new(self.db.begin_read().context(|| "read the members".into())?, Arc::default()))
+    fn view(&self) -> &View {
+        &self.latest.1
+    }
+
+    /// Begins a batch. `txn` gets a transaction if the rows spill.
+    fn rows<'txn>(&'txn self, txn: &'txn OnceLock<WriteTransaction>) -> Rows<'txn> {
+        Rows::buffered(self.view().layers.clone(), self.latest.0.rows_digest, txn)
+    }
+
+    /// Commits spilled rows with their head.
+    fn commit(&self, txn: OnceLock<WriteTransaction>, head: &v1::Head, is_durable: bool) -> Result<Layers, Fault> {
+        let what = || format!("write the state at {}", head.applied_index);
+        let mut txn = txn.into_inner().expect("the rows have spilled");
+        txn.open_table(HEAD).context(what)?.insert((), &*head.encode_to_vec()).context(what)?;
+        if !is_durable {
+            txn.set_durability(Durability::None).context(what)?;
+        }
+        txn.commit().context(what)?;
+        Layers::of(self.view().layers.db())
     }
 }
 
-fn load_index(db: &Database, head: &v1::Head) -> Result<KeyIndex, Fault> {
-    let rows = View::new(db.begin_read().context(|| "read the keys".into())?, Arc::default());
-    KeyIndex::load(&rows, head.compacted)
+/// Computes the digest of all rows and builds the key index, in one pass. The index fails separately, because a wrong digest
+/// is the better explanation.
+fn scan(rows: &Layers, head: &v1::Head) -> Result<(u64, Result<KeyIndex, Fault>), Fault> {
+    let mut index = KeyIndex::compacted_upto(head.compacted);
+    let mut loaded = Ok(());
+    let digest = table::digest_visiting(rows, |table, key, row| {
+        if table == Table::Versions && loaded.is_ok() {
+            loaded = index.load_row(key, row);
+        }
+    })?;
+    Ok((digest, loaded.map(|()| index)))
 }
 
 type Current = Arc<Mutex<Store>>;
-
-pub(crate) fn read_head(table: &impl ReadableTable<(), &'static [u8]>) -> Result<v1::Head, Fault> {
-    let what = || "read the head of the state".to_string();
-    match table.get(()).context(what)? {
-        Some(row) => v1::Head::decode(row.value()).context(what),
-        // An empty store is at revision 1, as etcd's is.
-        None => Ok(v1::Head { revision: 1, format: format::FIRST, ..v1::Head::default() }),
-    }
-}
 
 impl State {
     /// Calls [`Self::open_upto`] with the newest format that this version supports.
@@ -252,21 +174,24 @@ impl State {
         let db = open_checked(&*disk, &name)?;
         let head = Self::load(&*disk, &name, &db, newest)?;
         disk.sync_dir().context(what)?;
+        let layers = Layers::of(&Arc::new(db))?;
+        let (digest, index) = scan(&layers, &head)?;
         // Page checksums miss a row that was corrupted at run time and then rewritten with its page.
-        if full_digest(&View::new(db.begin_read().context(what)?, Arc::default()))? != head.rows_digest {
+        if digest != head.rows_digest {
             sometimes!("the rows of a state were not those that its digest counts");
             // Closing the database would write to it, and destroy evidence.
-            std::mem::forget(db);
+            std::mem::forget(layers);
             let disk = disk.describe();
             return Err(Fault::new(format!(
                 "{name} in {disk} is damaged: its rows do not match its digest. Remove this member, run \
                  `cairn reset`, and join again"
             )));
         }
-        let store = Store::new(db, &head)?;
+
         let durable = Index(head.applied_index);
         let feed = Arc::new(Feed::default());
-        feed.reset(durable, &store.members()?);
+        let store = Store::new(layers, &head, index?, &feed)?;
+        feed.reset(durable, &member::all(store.view())?);
         let current = Arc::new(Mutex::new(store.clone()));
         let (since_durable, notes, entry_reads) = (0, Notes::default(), READ_BYTES_MAX);
         let digests = Arc::<Digests>::default();
@@ -276,7 +201,7 @@ impl State {
             digests,
             disk,
             name,
-            shared: SharedView::default(),
+
             current,
             store,
             feed,
@@ -326,7 +251,7 @@ impl State {
             if let Err(why) = format::check(head.format, newest) {
                 return Err(Fault::because(what(), why));
             }
-            Rows::new(&txn, head.rows_digest).make_tables()?;
+            table::make_tables(&txn)?;
             head
         };
         txn.commit().context(what)?;
@@ -347,8 +272,10 @@ impl State {
             return Err(Fault::new(format!("{name} holds the state at {}", head.applied_index)));
         }
         self.executors.check_state(&head)?;
-        let installed = Store::new(db, &head)?;
-        self.feed.reset(index, &installed.members()?);
+        let layers = Layers::of(&Arc::new(db))?;
+        let keys = KeyIndex::load(&layers, head.compacted)?;
+        let installed = Store::new(layers, &head, keys, &self.feed)?;
+        self.feed.reset(index, &member::all(installed.view())?);
         self.go_over_to(installed);
         self.digests.extend([(index, head_digest(&head))]);
         self.feed.wake();
@@ -358,8 +285,13 @@ impl State {
         self.disk.remove(&before).context(|| format!("remove {before} in {}", self.disk.describe()))
     }
 
+    /// Shows readers the current head with these rows.
+    fn publish(&mut self, layers: Layers, auth: Arc<Auth>) {
+        let latest = Arc::new((self.head.clone(), self.store.view().next(layers, auth)));
+        self.go_over_to(Store { latest });
+    }
+
     fn go_over_to(&mut self, store: Store) {
-        let _changing = self.shared.changing();
         self.store = store.clone();
         let mut current = self.current.lock().expect("no code panics while it holds the database");
         let before = std::mem::replace(&mut *current, store);
@@ -397,7 +329,7 @@ impl State {
         self.disk.rename(NEW_FILE, &self.name).context(what)?;
         sometimes!("a state that was written anew has taken the old one's place");
         self.disk.sync_dir().context(what)?;
-        self.go_over_to(Store { db: Arc::new(db), ..self.store.clone() });
+        self.publish(Layers::of(&Arc::new(db))?, self.store.view().auth().clone());
         self.note_durable();
         Ok(Step::Whole)
     }
@@ -448,7 +380,6 @@ impl State {
     /// Returns a reader that any number of threads may use, even while entries are applied.
     pub fn reader(&self) -> StateReader {
         StateReader {
-            shared: self.shared.clone(),
             current: self.current.clone(),
             feed: self.feed.clone(),
             executors: self.executors.clone(),
@@ -468,8 +399,8 @@ impl State {
         let result = self.apply_batch(entries);
         if result.is_err() {
             // The rows were rolled back, so rebuild the index to match.
-            let index = load_index(&self.store.db, &self.head)?;
-            *self.store.index.write().expect("no code panics while it holds the index") = index;
+            let index = KeyIndex::load(self.store.view(), self.head.compacted)?;
+            *self.store.view().index().write().expect("no code panics while it holds the index") = index;
         }
         result
     }
@@ -486,69 +417,77 @@ impl State {
     /// The database failed.
     #[doc(hidden)]
     pub fn lose_row(&mut self, table: Table, key: &[u8]) -> Result<(), Fault> {
-        let what = || "lose a row".to_owned();
-        let _changing = self.shared.changing();
-        let txn = self.store.db.begin_write().context(what)?;
+        self.flush(true, |rows| rows.remove(table, key).map(drop))
+    }
+
+    /// Commits the write buffer, together with what `change` does.
+    fn flush(
+        &mut self,
+        is_durable: bool,
+        change: impl FnOnce(&mut Rows<'_>) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        let txn = OnceLock::new();
         self.head.rows_digest = {
-            let mut rows = Rows::new(&txn, self.head.rows_digest);
-            rows.remove(table, key)?;
+            let mut rows = self.store.rows(&txn);
+            rows.spill()?;
+            change(&mut rows)?;
             rows.digest()
         };
-        txn.open_table(HEAD).context(what)?.insert((), &*self.head.encode_to_vec()).context(what)?;
-        txn.commit().context(what)
+        self.publish(self.store.commit(txn, &self.head, is_durable)?, self.store.view().auth().clone());
+        Ok(())
     }
 
     fn apply_batch(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, Fault> {
-        let Some(last) = entries.last() else { return Ok(Vec::new()) };
-        let what = || format!("apply entries up to {}", last.index);
+        if entries.is_empty() {
+            return Ok(Vec::new());
+        }
         let mut bytes = 0;
         let notes = self.notes.clone();
         let mut noted = notes.lock();
-        let mut txn = self.store.db.begin_write().context(what)?;
-        let (head, auth, changed, changes, outcomes, has_met_damage) = {
-            let rows = Rows::new(&txn, self.head.rows_digest).noting(matches!(*noted, Noted::On(_)));
-            let (index, auth) = (self.store.index.clone(), self.store.auth.clone());
-            let (head, newest) = (self.head.clone(), self.newest);
-            let budget = Budget::of(self.entry_reads);
-            let (changes, jobs_with_new_events) = Default::default();
-            let executors = &*self.executors;
-            let mut apply = Apply {
-                rows,
-                head,
-                index,
-                auth,
-                newest,
-                executors,
-                budget,
-                changes,
-                jobs_with_new_events,
-                found: Found::default(),
-                has_met_damage: false,
-            };
-            let mut outcomes = Vec::with_capacity(entries.len());
-            let mut answered = 0;
-            for entry in entries {
-                if answered > ANSWERS_BYTES_MAX {
-                    break;
-                }
-                assert_eq!(entry.index.0, apply.head.applied_index + 1, "entries are applied in order, each once");
-                assert!(entry.term.0 >= apply.head.applied_term, "terms never go back along the log");
-                if entry.term.0 > apply.head.applied_term {
-                    apply.head.term_began_ms = apply.head.cluster_time_ms;
-                }
-                apply.budget = Budget::of(self.entry_reads);
-                let replies = self.apply_entry(&mut apply, entry, &mut bytes)?;
-                event::trim(&mut apply)?;
-                apply.head.applied_index = entry.index.0;
-                apply.head.applied_term = entry.term.0;
-                apply.head.rows_digest = apply.rows.digest();
-                answered += replies.iter().map(Bytes::len).sum::<usize>();
-                outcomes.push(Outcome { replies, digest: head_digest(&apply.head) });
-            }
-            let mut table = txn.open_table(HEAD).context(what)?;
-            table.insert((), &*apply.head.encode_to_vec()).context(what)?;
-            (apply.head, apply.auth, apply.rows.changed(), apply.changes, outcomes, apply.has_met_damage)
+        let txn = OnceLock::new();
+        let mut rows = self.store.rows(&txn).noting(matches!(*noted, Noted::On(_)));
+        if entries.iter().map(commands_in).sum::<usize>() > BUFFERED_COMMANDS_MAX {
+            rows.spill()?;
+        }
+        let (index, auth) = (self.store.view().index.clone(), self.store.view().auth().clone());
+        let (head, newest) = (self.head.clone(), self.newest);
+        let budget = Budget::of(self.entry_reads);
+        let (changes, jobs_with_new_events) = Default::default();
+        let executors = &*self.executors;
+        let mut apply = Apply {
+            rows,
+            head,
+            index,
+            auth,
+            newest,
+            executors,
+            budget,
+            changes,
+            jobs_with_new_events,
+            found: Found::default(),
+            has_met_damage: false,
         };
+        let mut outcomes = Vec::with_capacity(entries.len());
+        let mut answered = 0;
+        for entry in entries {
+            if answered > ANSWERS_BYTES_MAX {
+                break;
+            }
+            assert_eq!(entry.index.0, apply.head.applied_index + 1, "entries are applied in order, each once");
+            assert!(entry.term.0 >= apply.head.applied_term, "terms never go back along the log");
+            if entry.term.0 > apply.head.applied_term {
+                apply.head.term_began_ms = apply.head.cluster_time_ms;
+            }
+            apply.budget = Budget::of(self.entry_reads);
+            let replies = self.apply_entry(&mut apply, entry, &mut bytes)?;
+            event::trim(&mut apply)?;
+            apply.head.applied_index = entry.index.0;
+            apply.head.applied_term = entry.term.0;
+            apply.head.rows_digest = apply.rows.digest();
+            answered += replies.iter().map(Bytes::len).sum::<usize>();
+            outcomes.push(Outcome { replies, digest: head_digest(&apply.head) });
+        }
+        let Apply { mut rows, head, auth, changes, has_met_damage, .. } = { apply };
         self.disk.set_note([0; 16]);
         let since = head.applied_index - self.durable.0;
         // A start with the wrong executors is refused only by what the durable state says.
@@ -556,24 +495,22 @@ impl State {
             head.executors.iter().map(|it| it.version).ne(self.head.executors.iter().map(|it| it.version));
         let checkpoint =
             has_enabled || since >= CHECKPOINT_ENTRIES_MAX || self.since_durable + bytes >= CHECKPOINT_BYTES_MAX;
-        if !checkpoint {
-            txn.set_durability(Durability::None).context(what)?;
+        if checkpoint {
+            rows.spill()?;
         }
+        let changed = rows.changed();
+        let buffered = rows.layers();
+        drop(rows);
         self.feed.publish(&head, changes);
-        let changing = self.shared.changing();
-        txn.commit().context(what)?;
+        let layers = buffered.map_or_else(|| self.store.commit(txn, &head, checkpoint), Ok)?;
+        self.head = head;
+        self.publish(layers, auth);
         noted.add(changed);
-        if head.auth_revision != self.head.auth_revision {
-            self.store.auth = auth.clone();
-            self.current.lock().expect("no code panics while it holds the database").auth = auth;
-        }
-        drop(changing);
         self.feed.wake();
         self.digests.extend(entries.iter().zip(&outcomes).map(|(entry, outcome)| (entry.index, outcome.digest)));
         if has_met_damage {
             self.digests.suspicion.notify_one();
         }
-        self.head = head;
         self.since_durable += bytes;
         if checkpoint {
             self.note_durable();
@@ -618,9 +555,7 @@ impl State {
         if self.durable.0 == self.head.applied_index {
             return Ok(());
         }
-        let what = || format!("checkpoint the state at {}", self.head.applied_index);
-        let _changing = self.shared.changing();
-        self.store.db.begin_write().context(what)?.commit().context(what)?;
+        self.flush(true, |_| Ok(()))?;
         self.note_durable();
         Ok(())
     }
@@ -629,6 +564,20 @@ impl State {
         self.durable = Index(self.head.applied_index);
         self.since_durable = 0;
     }
+}
+
+impl Drop for State {
+    /// Closing the database makes its commits durable, so it gets the write buffer first.
+    fn drop(&mut self) {
+        if self.durable.0 != self.head.applied_index && !std::thread::panicking() {
+            // After a failure, the next start replays the log.
+            let _ = self.flush(false, |_| Ok(()));
+        }
+    }
+}
+
+fn commands_in(entry: &Entry) -> usize {
+    if let Body::Commands { commands, .. } = &entry.body { commands.len() } else { 0 }
 }
 
 /// The digest of the state with this head. It excludes the signing keys, which backups omit.
@@ -647,7 +596,6 @@ pub fn without_keys(head: v1::Head) -> v1::Head {
 /// Reads the state as of its last applied batch.
 #[derive(Clone)]
 pub struct StateReader {
-    shared: SharedView,
     current: Current,
     feed: Arc<Feed>,
     executors: Arc<Registry>,
@@ -689,9 +637,9 @@ impl StateReader {
         self.view_while(Wanted::default())
     }
 
-    /// Returns the view that brief reads share until the state changes.
+    /// Returns the current view without copying its head.
     pub fn shared_view(&self) -> Result<Arc<(v1::Head, View)>, Fault> {
-        self.shared.get(|| self.view())
+        Ok(self.latest())
     }
 
     /// Opens a view whose reads fail once the caller has cancelled.
@@ -699,34 +647,27 @@ impl StateReader {
     /// # Errors
     /// The database failed.
     pub fn view_while(&self, wanted: Wanted) -> Result<(v1::Head, View), Fault> {
-        let what = || "read the state".to_string();
-        let store = self.current.lock().expect("no code panics while it holds the database").clone();
-        let txn = store.db.begin_read().context(what)?;
-        let head = read_head(&txn.open_table(HEAD).context(what)?)?;
-        let view = View::new(txn, store.index).with_feed(self.feed.clone()).shown_while(wanted);
-        // The cached permissions are published shortly after the commit. Reload them if they do not match these rows.
-        let auth = match store.auth.revision() == head.auth_revision {
-            true => store.auth,
-            false => Arc::new(Auth::load(&view, &head)?),
-        };
-        Ok((head, view.with_auth(auth)))
+        let (head, view) = &*self.latest();
+        Ok((head.clone(), view.shown_while(wanted)))
     }
 
-    /// The cached users and permissions, which may briefly lag the last commit.
+    fn latest(&self) -> Arc<(v1::Head, View)> {
+        self.current.lock().expect("no code panics while it holds the database").latest.clone()
+    }
+
+    /// The users and permissions.
     pub fn auth(&self) -> Arc<Auth> {
-        self.current.lock().expect("no code panics while it holds the database").auth.clone()
+        self.latest().1.auth().clone()
     }
 
     /// The size of the keys and their history, in bytes.
     pub fn keys_bytes(&self) -> u64 {
-        let index = self.current.lock().expect("no code panics while it holds the database").index.clone();
-        index.read().expect("no code panics while it holds the index").bytes()
+        self.latest().1.index().read().expect("no code panics while it holds the index").bytes()
     }
 
     /// The part of [`Self::keys_bytes`] that is history.
     pub fn superseded(&self) -> cairn_model::history::Superseded {
-        let index = self.current.lock().expect("no code panics while it holds the database").index.clone();
-        index.read().expect("no code panics while it holds the index").superseded()
+        self.latest().1.index().read().expect("no code panics while it holds the index").superseded()
     }
 
     /// Recomputes the state's digest from every row. It equals [`State::digest`] unless rows were changed outside

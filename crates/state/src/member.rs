@@ -105,7 +105,7 @@ pub fn relevant_to(rows: &View, uuid: &[u8], address: &str) -> Result<Vec<v1::Me
 }
 
 fn among(rows: &View, ids: impl FnOnce(&Roster) -> BTreeSet<NodeId>) -> Result<Vec<v1::Member>, Fault> {
-    let Some(feed) = rows.feed() else { return all(rows) };
+    let feed = rows.feed();
     feed.roster(ids).into_iter().filter_map(|id| find(rows, id).transpose()).collect()
 }
 

@@ -14,10 +14,11 @@ use cairn_model::limits::{CHECKPOINT_BYTES_MAX, TOKENS_BEYOND_A_COPY};
 use cairn_model::proto::v1;
 use cairn_model::table::{Read, TABLES, Table};
 use prost::Message;
-use redb::{Database, Durability, ReadableDatabase};
+use redb::{Database, Durability};
 
-use crate::machine::{HEAD, StateReader, file_bytes, file_name, head_digest, open_database, read_head, remove_file};
-use crate::table::{ALL, Rows, View, full_digest, number_key};
+use crate::database::{HEAD, file_bytes, file_name, open_database, read_head, remove_file};
+use crate::machine::{StateReader, head_digest};
+use crate::table::{ALL, Layers, Rows, full_digest, make_tables, number_key};
 use crate::{format, member, volume};
 
 /// Passes the current state to `each` in chunks of about `chunk_bytes`, and returns its head.
@@ -150,10 +151,11 @@ impl Import {
             return Err(ImportError::Invalid(text));
         }
         let txn = self.db.begin_write().context(what)?;
-        Rows::new(&txn, self.rows_digest).make_tables()?;
+        make_tables(&txn)?;
         txn.open_table(HEAD).context(what)?.insert((), &*head.encode_to_vec()).context(what)?;
         txn.commit().context(what)?;
-        head.rows_digest = full_digest(&View::new(self.db.begin_read().context(what)?, Arc::default()))?;
+        let db = Arc::new(self.db);
+        head.rows_digest = full_digest(&Layers::of(&db)?)?;
         if head_digest(&head) != expected {
             let text =
                 format!("the state at {} has the digest {:016x}, not {expected:016x}", self.index, head_digest(&head));
@@ -165,7 +167,7 @@ impl Import {
         }
         // A newer format stops the node: the leader has it, so another transfer would not help.
         format::check(head.format, format::NEWEST).map_err(|why| Fault::because(what(), why))?;
-        drop(self.db);
+        drop(db);
         Ok(self.disk.sync_dir().context(what)?)
     }
 }

@@ -488,3 +488,25 @@ fn a_state_of_another_version_is_refused_and_left_as_it_is() {
     let txn = redb::ReadableDatabase::begin_read(&db).unwrap();
     assert_eq!(txn.open_table(HEAD).unwrap().get(()).unwrap().unwrap().value(), &*head);
 }
+
+#[test]
+fn an_open_view_outlasts_a_defragmentation_and_a_close_keeps_the_write_buffer() {
+    let disk = SimDisk::new("disk".into()).boot();
+    let mut state = State::open(disk.clone(), Index(0)).unwrap();
+    let put = |state: &mut State, bytes| {
+        let put = PutRequest { key: "k".into(), value: vec![1; bytes].into(), ..PutRequest::default() };
+        let body = commands(0, vec![command::plain("", Kind::Put(put)).encode_to_vec().into()]);
+        state.apply(&[entry(state.applied().0.0 + 1, body)]).unwrap();
+    };
+    // More than the database caches.
+    (0..20).for_each(|_| put(&mut state, 1_000_000));
+    let (head, view) = state.reader().view().unwrap();
+    let mut defragmenter = state.defragmenter();
+    while defragmenter.step(1 << 20).unwrap() == Progress::More {}
+    assert_eq!(state.go_over().unwrap(), Progress::Whole);
+    assert_eq!(cairn_state::table::full_digest(&view).unwrap(), head.rows_digest);
+    put(&mut state, 1);
+    let digest = state.digest();
+    drop((view, defragmenter, state));
+    assert_eq!(State::open(disk, Index(0)).unwrap().digest(), digest);
+}

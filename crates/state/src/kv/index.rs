@@ -142,16 +142,24 @@ impl KeyIndex {
     /// # Errors
     /// The database failed, or a row cannot be decoded.
     pub fn load(rows: &impl Read, compacted: u64) -> Result<Self, Fault> {
-        let mut index = Self { swept: compacted, ..Self::default() };
-        rows.scan(Table::Versions, ALL, &mut |key, row| {
-            let (at, len) = (Position::of(key)?, row.len());
-            let row = KeyValue::decode(row).context(|| format!("decode the version at {at:?}"))?;
-            u64::try_from(row.create_revision.min(row.version)).context(|| format!("read the version at {at:?}"))?;
-            index.add(&row.key, LeaseId(row.lease), |_| Version::of(at, &row, len));
-            index.note_written(len);
-            Ok(ControlFlow::Continue(()))
-        })?;
+        let mut index = Self::compacted_upto(compacted);
+        rows.scan(Table::Versions, ALL, &mut |key, row| index.load_row(key, row).map(ControlFlow::Continue))?;
         Ok(index)
+    }
+
+    /// An empty index, for rows that are compacted up to this revision.
+    pub(crate) fn compacted_upto(revision: u64) -> Self {
+        Self { swept: revision, ..Self::default() }
+    }
+
+    /// Adds the next row of `Versions`.
+    pub(crate) fn load_row(&mut self, key: &[u8], row: &[u8]) -> Result<(), Fault> {
+        let (at, len) = (Position::of(key)?, row.len());
+        let row = KeyValue::decode(row).context(|| format!("decode the version at {at:?}"))?;
+        u64::try_from(row.create_revision.min(row.version)).context(|| format!("read the version at {at:?}"))?;
+        self.add(&row.key, LeaseId(row.lease), |_| Version::of(at, &row, len));
+        self.note_written(len);
+        Ok(())
     }
 
     /// The revision up to which superseded versions may be gone.

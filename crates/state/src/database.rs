@@ -1,0 +1,109 @@
+//! The state's database files: their names, and the checks when one is opened.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use cairn_model::error::{Context, Fault};
+use cairn_model::ids::Index;
+use cairn_model::io::{Disk, open_for_database};
+use cairn_model::limits::STATE_CACHE_BYTES;
+use cairn_model::proto::v1;
+use prost::Message;
+use redb::{Builder, Database, DatabaseError, ReadableTable, StorageBackend as _, StorageError, TableDefinition};
+
+use crate::format;
+
+/// The name prefix of state files.
+pub(crate) const STATE_PREFIX: &str = "state-";
+
+pub(crate) const HEAD: TableDefinition<'static, (), &[u8]> = TableDefinition::new("head");
+
+/// The file that holds the state installed from the snapshot at `index`, or built by applying from the first entry on
+/// if that is 0.
+pub fn file_name(index: Index) -> String {
+    format!("{STATE_PREFIX}{index}.redb")
+}
+
+/// The inverse of [`file_name`].
+pub fn index_of_file(name: &str) -> Option<Index> {
+    name.strip_prefix(STATE_PREFIX)?.strip_suffix(".redb")?.parse().ok().map(Index)
+}
+
+/// The total size of the state files, in bytes.
+///
+/// # Errors
+/// An I/O error.
+pub fn file_bytes(disk: &dyn Disk) -> std::io::Result<u64> {
+    let names = disk.list()?;
+    let size = |name: &String| match disk.size(name) {
+        // The file was replaced after it was listed.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
+        size => size,
+    };
+    names.iter().filter(|name| name.starts_with(STATE_PREFIX)).map(size).sum()
+}
+
+/// Removes a state file, if it exists.
+pub(crate) fn remove_file(disk: &dyn Disk, name: &str) -> Result<(), Fault> {
+    let what = || format!("remove {name} in {}", disk.describe());
+    if disk.list().context(what)?.iter().any(|other| other == name) {
+        disk.remove(name).context(what)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn open_database(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
+    open_as_left(disk, name).map(|(db, _)| db)
+}
+
+/// Opens a database, and also returns whether it was shut down cleanly. In that case redb has not verified its pages.
+fn open_as_left(disk: &dyn Disk, name: &str) -> Result<(Database, bool), Fault> {
+    let what = || format!("open {name} in {}", disk.describe());
+    // A state built from the first log entry can be rebuilt by replay.
+    let backend = open_for_database(disk, name, name == file_name(Index(0))).context(what)?;
+    let is_new = backend.len().context(what)? == 0;
+    let repaired = Arc::new(AtomicBool::new(false));
+    let mut builder = Builder::new();
+    builder.set_cache_size(STATE_CACHE_BYTES);
+    let note = repaired.clone();
+    builder.set_repair_callback(move |_| note.store(true, Ordering::Relaxed));
+    let db = builder.create_with_backend(backend).context(what)?;
+    let repaired = repaired.load(Ordering::Relaxed);
+    sometimes!(repaired, "a state was opened that had not been closed");
+    sometimes!(!repaired && !is_new, "a state was opened that had been closed");
+    Ok((db, !repaired && !is_new))
+}
+
+/// Opens a database and verifies all its pages, to detect corruption at rest.
+pub(crate) fn open_checked(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
+    let (mut db, was_closed) = open_as_left(disk, name)?;
+    if !was_closed {
+        return Ok(db);
+    }
+    match db.check_integrity() {
+        Ok(is_clean) => {
+            if !is_clean {
+                tracing::warn!(name, place = disk.describe(), "the record of free pages was wrong and is rebuilt");
+            }
+            Ok(db)
+        }
+        Err(DatabaseError::Storage(StorageError::Corrupted(why))) => {
+            sometimes!("a state that had been closed was found to have rotted");
+            // Closing it would write to it.
+            std::mem::forget(db);
+            let place = disk.describe();
+            let what = format!("{name} in {place} is damaged; remove this member, run `cairn reset`, and join again");
+            Err(Fault::because(what, why))
+        }
+        Err(error) => Err(error).context(|| format!("check {name} in {}", disk.describe())),
+    }
+}
+
+pub(crate) fn read_head(table: &impl ReadableTable<(), &'static [u8]>) -> Result<v1::Head, Fault> {
+    let what = || "read the head of the state".to_string();
+    match table.get(()).context(what)? {
+        Some(row) => v1::Head::decode(row.value()).context(what),
+        // An empty store is at revision 1, as etcd's is.
+        None => Ok(v1::Head { revision: 1, format: format::FIRST, ..v1::Head::default() }),
+    }
+}
