@@ -108,6 +108,7 @@ pub(crate) struct Shared {
     changed: Notify,
     /// Notified only when the leader changes or becomes unknown.
     leader_changed: Notify,
+    removal: Notify,
     removed: AtomicBool,
     /// A cluster time with its local monotonic time: of the latest applied stamp or, on the leader, of its last
     /// progress.
@@ -162,6 +163,7 @@ impl Shared {
             status: Mutex::new(Arc::new(status)),
             changed: Notify::new(),
             leader_changed: Notify::new(),
+            removal: Notify::new(),
             removed: AtomicBool::default(),
             time: Mutex::new((time, now)),
             anchor: Mutex::default(),
@@ -198,6 +200,7 @@ impl Shared {
         if !self.removed.swap(true, Ordering::Relaxed) {
             tracing::error!("this member was removed from the cluster");
             self.changed.notify_waiters();
+            self.removal.notify_waiters();
         }
     }
 }
@@ -285,7 +288,7 @@ impl RaftHandle {
     /// Waits until this member is told that it was removed from the cluster.
     pub async fn removed(&self) {
         loop {
-            let changed = self.shared.changed.notified();
+            let changed = self.shared.removal.notified();
             if self.shared.removed.load(Ordering::Relaxed) {
                 return;
             }

@@ -20,7 +20,8 @@ use crate::{
 /// A validated command. A member proposes only these on behalf of callers.
 #[derive(Clone, Debug)]
 pub struct Checked {
-    command: v1::Command,
+    /// Boxed, because futures hold it, and are moved as a whole.
+    command: Box<v1::Command>,
     encoded: Bytes,
 }
 
@@ -32,7 +33,7 @@ impl Checked {
     pub fn new(command: v1::Command) -> Result<Self, Reject> {
         check(&command)?;
         let encoded = command.encode_to_vec().into();
-        Ok(Self { command, encoded })
+        Ok(Self { command: Box::new(command), encoded })
     }
 
     /// Decodes and checks a command.
@@ -43,7 +44,7 @@ impl Checked {
         let command = v1::Command::decode(encoded.clone())
             .map_err(|error| Reject::Invalid { field: "command".into(), why: error.to_string() })?;
         check(&command)?;
-        Ok(Self { command, encoded })
+        Ok(Self { command: Box::new(command), encoded })
     }
 
     /// The command.

@@ -108,7 +108,12 @@ fn within(rows: &impl Read, job: &str, prefix: &[u8]) -> Result<Vec<Task>, Fault
         }
         Ok(std::ops::ControlFlow::Continue(()))
     })?;
-    ids.into_iter().filter_map(|id| task::find(rows, id).transpose()).collect()
+    // Tasks are large, and a growing vector would copy them several times.
+    let mut tasks = Vec::with_capacity(ids.len());
+    for id in ids {
+        tasks.extend(task::find(rows, id)?);
+    }
+    Ok(tasks)
 }
 
 /// A job's instances, ordered by place, including the ended ones that are kept.
