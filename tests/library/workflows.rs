@@ -514,3 +514,41 @@ fn a_child_outlasts_its_parents_end_and_a_started_run_also_its_cancellation() {
     cluster.cancel("parent", "cancelled");
     assert_eq!(["child", "started"].map(|id| cluster.result::<()>("nap", id)), [Ok(()), Ok(())]);
 }
+
+#[test]
+fn a_second_cancellation_does_not_interrupt_the_compensation() {
+    async fn trip(run: Run, (): ()) -> Result<(), Stop> {
+        assert_eq!(run.signal::<()>("never").await, Err(Stop::Cancelled));
+        let (slept, undone) = tokio::join!(run.sleep(DAY), run.run::<()>("nap", "undo", &()));
+        slept.and(undone)
+    }
+    let nap = |run: Run, (): ()| run.sleep(DAY);
+    let mut cluster = TestCluster::new(1).calm().workflow("trip", 1, trip).workflow("nap", 1, nap);
+    cluster.start("trip", "1", ());
+    cluster.run_for(SECOND);
+    cluster.cancel("trip", "1");
+    cluster.run_for(SECOND);
+    let before = cluster.history("trip", "1");
+    cluster.cancel("trip", "1");
+    assert_eq!(cluster.history("trip", "1"), before);
+    assert_eq!(cluster.result::<()>("trip", "1"), Ok(()));
+}
+
+#[test]
+fn a_child_cannot_take_the_id_of_a_run_while_that_is_kept() {
+    async fn parent(run: Run, (): ()) -> Result<bool, Stop> {
+        match run.run::<()>("nap", "taken", &()).await {
+            Err(Stop::Failed(why)) if why.contains("run nap/taken exists already") => Ok(false),
+            other => other.map(|()| true),
+        }
+    }
+    let nap = |run: Run, (): ()| run.sleep(SECOND);
+    let mut cluster = TestCluster::new(1).calm().workflow("parent", 1, parent).workflow("nap", 1, nap);
+    cluster.start("nap", "taken", ());
+    assert_eq!(cluster.result::<()>("nap", "taken"), Ok(()));
+    for (id, span, is_free) in [("early", DAY - SECOND, false), ("late", 2 * SECOND, true)] {
+        cluster.run_for(span);
+        cluster.start("parent", id, ());
+        assert_eq!(cluster.result::<bool>("parent", id), Ok(is_free), "{id}");
+    }
+}

@@ -505,6 +505,35 @@ def mistakes_are_named(stack):
 
 
 @test
+def unsupported_features_are_refused_by_name(stack):
+    cairn, _, it = one_member(stack)
+
+    def admin(path, **body):
+        return request(cairn.admin, "POST", path, body)
+
+    def lookup(**target):
+        return it.post("restate/lookup", target | {"scope": "s"})
+
+    for answer, name in [
+        (admin("/query", query="SELECT 1"), "SQL is"),
+        (admin("/subscriptions"), "Kafka is"),
+        (admin("/kafka-clusters"), "Kafka is"),
+        (admin("/limits/rules"), "scopes and limit keys are"),
+        (admin("/deployments", arn="none"), "AWS Lambda is"),
+        (lookup(target="workflow", workflowName="Flow", workflowKey="a"), "scopes are"),
+        (lookup(target="idempotentInvocation", service="Plain", handler="run", idempotencyKey="a"), "scopes are"),
+        (cairn.request("POST", "/Plain/run", [], {"x-restate-limit-key": "k"}), "limit keys are"),
+    ]:
+        assert answer.status == 501 and f"{name} not supported" in answer.json["message"], (name, answer)
+    for verb in ("call", "send"):
+        sent = it.send("Plain/run", [verb, "Box/a/run", [], {"scope": "s"}], once=verb)
+        until(f"the {verb} is decided", lambda: cairn.json("workflow", "status", sent)["state"] != "running")
+        status = cairn.json("workflow", "status", sent)
+        assert status["state"] == "stuck" and "scopes and limit keys are not supported" in status["trouble"], status
+    same(cairn.json("workflow", "list", "Box"), [])
+
+
+@test
 def the_examples_of_the_docs_run(stack):
     page = (HERE / "../../docs/objects.md").read_text()
     directory, port = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()

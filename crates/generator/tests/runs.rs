@@ -4,12 +4,16 @@
 
 use std::time::Duration;
 
+use base64::prelude::*;
 use cairn_generator::World;
 use cairn_model::proto::descriptors;
-use cairn_model::proto::v1::{Run, RunState, reply};
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{self, HandlerName, Invoke, Run, RunEntry, RunState, reply, run_entry};
+use cairn_model::time::ClusterTime;
 use cairn_state::format::NEWEST;
-use cairn_state::workflow::object;
-use cairn_state::{command, workflow};
+use cairn_state::workflow::{Indexed, object};
+use cairn_state::{calendar, command, workflow};
+use prost::Message as _;
 use prost_reflect::DynamicMessage;
 use serde_json::{Value, json};
 
@@ -17,7 +21,7 @@ const INVOKER: u64 = 100;
 /// The JSON `1`, in base64.
 const ONE: &str = "MQ==";
 
-/// Hosts serve the workflow `w`, and deployments the workflow `flow`.
+/// Hosts serve the workflow `w`, and deployments the workflow `flow` and the object `box`.
 struct Cluster {
     world: World<'static>,
     hosts: Vec<u64>,
@@ -42,8 +46,11 @@ impl Cluster {
     }
 
     fn deploy(&mut self, url: &str, force: bool) {
-        let service = json!({"name": "flow", "kind": 2, "handlers": [{"name": "run", "access": 3}]});
-        let put = json!({"deployment": {"url": url, "namespace": "default"}, "services": [service], "force": force});
+        let services = json!([
+            {"name": "flow", "kind": 2, "handlers": [{"name": "run", "access": 3}, {"name": "shared", "access": 2}]},
+            {"name": "box", "kind": 1, "handlers": [{"name": "run", "access": 1}]},
+        ]);
+        let put = json!({"deployment": {"url": url, "namespace": "default"}, "services": services, "force": force});
         self.send(json!({"change_deployment": {"put": put}}));
         self.wait(2);
     }
@@ -58,20 +65,52 @@ impl Cluster {
 
     fn wait(&mut self, seconds: u64) {
         for _ in 0..seconds {
-            self.hosts.clone().into_iter().for_each(|id| self.send(json!({"keep_host": {"id": id, "protocol": 1}})));
-            self.world.wait(Duration::from_secs(1));
-            self.send(json!({"turn_runs": {}}));
+            self.turn_after(1_000);
         }
+    }
+
+    /// Fires each timer on time, while `wait` rounds it up to a second.
+    fn wait_exactly(&mut self, span_ms: u64) {
+        let until = self.now_ms() + span_ms;
+        while self.now_ms() < until {
+            let next = workflow::next_due(&self.world.view().1).unwrap().map_or(until, |due| due.0.min(until));
+            self.turn_after(next.saturating_sub(self.now_ms()).clamp(1, 1_000));
+        }
+    }
+
+    fn turn_after(&mut self, span_ms: u64) {
+        self.hosts.clone().into_iter().for_each(|id| self.send(json!({"keep_host": {"id": id, "protocol": 1}})));
+        self.world.wait(Duration::from_millis(span_ms));
+        self.send(json!({"turn_runs": {}}));
+    }
+
+    fn now_ms(&self) -> u64 {
+        calendar::now(&self.world.view().0).unwrap().0
     }
 
     fn change(&mut self, name: &str, verb: &str, change: Value) -> Run {
         let (workflow, id) = name.split_once('/').unwrap();
-        self.send(json!({"change_run": {"workflow": workflow, "id": id, "key": format!("{id:A<22}=="), verb: change}}));
+        let key = format!("{:A<22}==", id.split('/').next().unwrap());
+        self.send(json!({"change_run": {"workflow": workflow, "id": id, "key": key, verb: change}}));
         self.run(name)
     }
 
     fn start(&mut self, name: &str) -> Run {
         self.change(name, "start", json!({"input": ONE}))
+    }
+
+    /// Calls a handler of the key `a`, and returns the name of the call's run.
+    fn call(&mut self, service: &str, handler: &str) -> String {
+        let id = u128::from(self.world.view().0.runs_started + 1).to_be_bytes();
+        let target = Some(HandlerName { service: service.into(), key: "a".into(), handler: handler.into() });
+        let reply = self.world.execute(Kind::Invoke(Invoke { id: id.to_vec().into(), target, ..Invoke::default() }));
+        assert!(matches!(reply, reply::Kind::Invoke(_)), "{reply:?}");
+        format!("{service}/a/{}", object::id_of(&id))
+    }
+
+    fn last_entry(&self, name: &str) -> RunEntry {
+        let run = self.run(name);
+        workflow::entry(&self.world.view().1, &run, run.entries - 1).unwrap().unwrap()
     }
 
     fn run(&self, name: &str) -> Run {
@@ -207,6 +246,33 @@ fn a_cancellation_reaches_the_children_that_a_handler_has_dropped() {
 }
 
 #[test]
+fn dropped_tasks_count_against_nothing_and_a_reset_or_a_cancellation_stops_them() {
+    let mut it = Cluster::new(NEWEST);
+    it.host(1, true);
+    it.start("w/a");
+    let spec = Some(v1::TaskSpec { command: vec!["true".into()], ..Default::default() });
+    let submit = v1::Command {
+        kind: Some(Kind::SubmitWith(v1::SubmitWith { spec, ..Default::default() })),
+        ..Default::default()
+    };
+    let task = BASE64_STANDARD.encode(submit.encode_to_vec());
+    for call in 1..=1_001 {
+        assert_eq!(it.record("w/a", json!({"call": call, "task": task})).pending.len(), 1);
+        it.record("w/a", json!({"call": call, "woken": {}}));
+    }
+    assert_eq!(it.world.view().0.tasks_live, 1_001);
+    it.send(json!({"stop_task": {"id": 1}}));
+    assert_eq!(it.last_entry("w/a").call, 1);
+    it.record("w/a", json!({"end": {"error": "a bug"}}));
+    it.send(json!({"stop_task": {"id": 2}}));
+    assert_eq!(it.change("w/a", "reset", json!({"call": 11})).pending.len(), 8);
+    assert_eq!((it.last_entry("w/a").call, it.world.view().0.tasks_live), (2, 8));
+    assert_eq!(it.record("w/a", json!({"call": 3, "woken": {}})).pending.len(), 7);
+    it.change("w/a", "cancel", json!({}));
+    assert_eq!(it.world.view().0.tasks_live, 0);
+}
+
+#[test]
 fn a_full_journal_fails_a_call_and_leaves_room_to_cancel_a_workflow() {
     let mebibyte = "MTEx".repeat((1 << 20) / 3);
     let mut it = Cluster::new(NEWEST);
@@ -286,5 +352,136 @@ fn a_workflow_and_its_state_go_a_day_after_its_end() {
         let rows = it.world.view().1;
         let (state, _) = object::state_page(&rows, ("flow", "a"), "", 1_000).unwrap();
         assert_eq!([workflow::find(&rows, "flow", "a").unwrap().is_some(), !state.is_empty()], [is_kept; 2]);
+    }
+}
+
+#[test]
+fn a_call_that_is_out_of_attempts_or_paused_holds_its_object() {
+    for (is_paused, is_retried) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut it = Cluster::new(NEWEST);
+        let holder = it.call("box", "run");
+        let earlier = it.call("box", "run");
+        if is_paused {
+            it.fail(&holder);
+            it.change(&holder, "pause", json!({}));
+        } else {
+            it.record(&holder, json!({"progress": {"stuck": "70 attempts have failed"}}));
+        }
+        let later = it.call("box", "run");
+        let hosts = |it: &Cluster| [it.run(&earlier).host, it.run(&later).host];
+        it.wait(30);
+        assert_eq!((it.run(&holder).state(), hosts(&it)), (RunState::Stuck, [0, 0]));
+        if is_retried {
+            assert_eq!((it.change(&holder, "retry", json!({})).host, hosts(&it)), (INVOKER, [0, 0]));
+            it.record(&holder, json!({"progress": {"result": {"value": ONE}}}));
+        } else {
+            it.change(&holder, "cancel", json!({"force": true}));
+        }
+        assert_eq!(hosts(&it), [INVOKER, 0]);
+    }
+}
+
+#[test]
+fn a_possible_call_cycle_is_listed_after_30_seconds() {
+    let listed = |it: &Cluster| -> Vec<String> {
+        let blocked = workflow::indexed(&it.world.view().1, Indexed::Blocked).unwrap();
+        blocked.into_iter().map(|(_, run)| run.blocked).collect()
+    };
+    let mut it = Cluster::new(NEWEST);
+    let holder = it.call("box", "run");
+    let call = json!({"invoke": {"target": {"service": "box", "key": "a", "handler": "run"}}});
+    it.operate(&holder, [json!({"answer": 1, "call": call}), json!({"answer": 2, "sleep": {"span_ms": 3_600_000}})]);
+    // The call races with the sleep, so the handler needs neither.
+    it.record(&holder, json!({"progress": {"suspended": "", "needed": {}}}));
+    it.wait_exactly(29_999);
+    assert_eq!(listed(&it), [""; 0]);
+    it.wait_exactly(1_001);
+    assert_eq!(listed(&it), ["possible call cycle: box/a/run -> box/a/run"]);
+}
+
+#[test]
+fn a_shared_handler_awaits_a_promise_until_the_next_run_or_its_cancellation() {
+    let mut it = Cluster::new(NEWEST);
+    it.start("flow/a");
+    let waiters = [it.call("flow", "shared"), it.call("flow", "shared")];
+    for waiter in &waiters {
+        it.operate(waiter, [json!({"answer": 7, "await_promise": "go"})]);
+        it.record(waiter, json!({"progress": {"suspended": ""}}));
+    }
+    let idle = |it: &Cluster| waiters.each_ref().map(|waiter| it.run(waiter).idle);
+    it.record("flow/a", json!({"progress": {"result": {"value": ONE}}}));
+    it.send(json!({"change_run": {"workflow": "flow", "id": "a", "delete": {}}}));
+    it.wait(2);
+    assert_eq!(idle(&it), [true, true]);
+    it.change(&waiters[0], "cancel", json!({}));
+    assert_eq!((idle(&it), it.last_entry(&waiters[0]).kind()), ([false, true], run_entry::Kind::Cancel));
+    it.start("flow/a");
+    it.operate("flow/a", [json!({"answer": 1, "complete_promise": {"name": "go", "outcome": {"value": ONE}}})]);
+    let answer = it.last_entry(&waiters[1]);
+    assert_eq!((idle(&it), answer.call, &answer.value[..]), ([false, false], 7, &b"1"[..]));
+}
+
+#[test]
+fn any_number_of_calls_wait_for_one_promise_or_result() {
+    let mut it = Cluster::new(NEWEST);
+    it.start("flow/a");
+    let waiters: Vec<_> = (0..300).map(|_| it.call("flow", "shared")).collect();
+    for waiter in &waiters {
+        let attach = json!({"answer": 8, "attach": {"name": {"target": {"service": "flow", "key": "a"}}}});
+        assert_eq!(it.operate(waiter, [json!({"answer": 7, "await_promise": "go"}), attach]).blocked, "");
+    }
+    let answered = |it: &Cluster, call| {
+        waiters.iter().map(|waiter| it.last_entry(waiter)).filter(|last| last.call == call && last.value == "1").count()
+    };
+    it.operate("flow/a", [json!({"answer": 1, "complete_promise": {"name": "go", "outcome": {"value": ONE}}})]);
+    assert_eq!(answered(&it, 7), 128);
+    it.wait(2);
+    assert_eq!(answered(&it, 7), 300);
+    it.record("flow/a", json!({"progress": {"result": {"value": ONE}}}));
+    it.send(json!({"change_run": {"workflow": "flow", "id": "a", "delete": {}}}));
+    it.wait(2);
+    assert_eq!(answered(&it, 8), 300);
+}
+
+#[test]
+fn a_sleep_counts_while_no_host_and_no_member_is_up() {
+    for (passed_ms, expected) in [(3_599_999, run_entry::Kind::Start), (3_600_000, run_entry::Kind::Sleep)] {
+        let mut it = Cluster::new(NEWEST);
+        it.host(1, true);
+        it.start("w/a");
+        it.record("w/a", json!({"call": 1, "sleep": {"span_ms": 3_600_000}}));
+        let now_ms = it.now_ms() + passed_ms;
+        it.hosts.pop();
+        it.wait(10);
+        assert_eq!(it.run("w/a").host, 0);
+        // Cluster time stands still during an outage. The next leader sets the calendar, and proposes what is due.
+        it.send(json!({"set_calendar": {"now_ms": now_ms, "after_outage": true}}));
+        let head = it.world.view().0;
+        if workflow::is_due(&head, &it.world.view().1, ClusterTime(head.cluster_time_ms)).unwrap() {
+            it.send(json!({"turn_runs": {}}));
+        }
+        assert_eq!(it.last_entry("w/a").kind(), expected);
+    }
+}
+
+#[test]
+fn the_id_of_a_child_stays_taken_after_its_parent_restarts_or_is_deleted() {
+    let child = json!({"call": 1, "name": "w/b", "child": {"run": {"workflow": "w", "id": "b"}, "input": ONE}});
+    for (restarts, has_child_ended) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut it = Cluster::new(NEWEST);
+        it.host(1, true);
+        it.start("w/a");
+        assert_eq!(it.record("w/a", child.clone()).children.len(), 1);
+        if has_child_ended {
+            it.record("w/b", json!({"end": {"value": ONE}}));
+        }
+        it.record("w/a", json!({"end": {"value": ONE, "restart": restarts}}));
+        if !restarts {
+            it.send(json!({"change_run": {"workflow": "w", "id": "a", "delete": {}}}));
+            it.start("w/a");
+        }
+        it.record("w/a", child.clone());
+        let answer = it.last_entry("w/a");
+        assert!(answer.call == 1 && answer.error.contains("run w/b exists already"), "{answer:?}");
     }
 }

@@ -17,7 +17,7 @@ function pass(name: string): number {
 function request(target: string, script: unknown, options: any = {}) {
   const [service, ...rest] = target.split("/");
   const [method, key] = [rest.pop()!, rest.length ? rest.join("/") : undefined];
-  const { once: idempotencyKey, headers, delay } = options;
+  const { once: idempotencyKey, headers, delay, scope } = options;
   return {
     service,
     key,
@@ -28,6 +28,7 @@ function request(target: string, script: unknown, options: any = {}) {
     idempotencyKey,
     headers,
     delay,
+    scope,
   };
 }
 

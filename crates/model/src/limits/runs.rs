@@ -86,7 +86,7 @@ pub const CALL_KEPT: Duration = Duration::from_secs(3_600);
 pub const IDEMPOTENCY_KEPT: Duration = Duration::from_secs(24 * 3_600);
 /// The bytes of those results. At the bound, new keys are refused.
 pub const RESULTS_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
-/// Runs that wait for one result or promise. Further ones are blocked until there is room, or an answer.
+/// The waiters of one result or promise that a command answers. Before format 8, further ones are blocked.
 pub const WAITERS_MAX: usize = 128;
 /// How long a call waits for its object before it looks for a cycle.
 pub const CYCLE_GRACE: Duration = Duration::from_secs(2);

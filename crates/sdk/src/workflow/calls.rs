@@ -247,7 +247,7 @@ impl Calls {
     }
 
     fn can_withdraw(&self, kind: Kind) -> bool {
-        kind == Kind::Sleep || self.reports_dropped && matches!(kind, Kind::Child | Kind::Answer)
+        kind == Kind::Sleep || self.reports_dropped && matches!(kind, Kind::Child | Kind::Answer | Kind::Task)
     }
 
     fn answer(&mut self, call: u64, answer: Answer) {

@@ -42,7 +42,9 @@ pub(crate) fn cancel_for_job(apply: &mut Apply<'_>, workflow: &str, id: &str) ->
 fn cancel_one(apply: &mut Apply<'_>, key: &[u8], force: bool) -> Result<Vec<Vec<u8>>, Fault> {
     let Some(mut run) = take(apply, key)? else { return Ok(Vec::new()) };
     let mut children = overflow::children(&apply.rows, &run, usize::MAX)?;
-    let mut tasks: Vec<_> = run.pending.iter().map(|pending| pending.task).filter(|task| *task > 0).collect();
+    let dropped = overflow::tasks(&apply.rows, &run)?;
+    let mut tasks: Vec<_> =
+        run.pending.iter().chain(&dropped).map(|pending| pending.task).filter(|task| *task > 0).collect();
     if !is_ended(&run) && !force && object::cancel(apply, &mut run)? {
         children.clear();
     } else if is_ended(&run) || run.cancelled && !force {

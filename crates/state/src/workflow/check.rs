@@ -50,7 +50,7 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     check.counter("runs_bytes", |head| &mut head.runs_bytes, bytes);
     check.counter("calls_ended", |head| &mut head.objects.get_or_insert_default().calls_ended, calls_ended);
     check.retain(Table::RunEntries, ALL, |_, key, _| Ok(numbers.contains(&number_at(key, 0))))?;
-    for tag in [Tag::SignalKey, Tag::SignalOrder, Tag::Timer, Tag::Child, Tag::Promise] {
+    for tag in [Tag::SignalKey, Tag::SignalOrder, Tag::Timer, Tag::Child, Tag::Promise, Tag::Task] {
         check.retain(Table::RunIndexes, tag.range(&[]), |_, key, _| Ok(numbers.contains(&number_at(key, 1))))?;
     }
     check.retain(Table::RunIndexes, Tag::TaskWaiter.range(&[]), |check, key, _| {

@@ -32,7 +32,7 @@ use super::record::entry;
 use super::reset::reset;
 use super::{
     append, count_pending, derived_key, find, first_rows, has_entry, has_large_runs, is_durable, key, key_of, object,
-    put, set_pending, short, tail, take, value_max,
+    overflow, put, set_pending, short, tail, take, value_max,
 };
 use crate::command::{is_put_off, refusal, run_one};
 use crate::machine::Apply;
@@ -399,6 +399,9 @@ pub(crate) fn on_task_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fa
         apply.rows.remove(Table::RunIndexes, &place)?;
         let call = key_number(&place[place.len() - 8..])?;
         let Some(mut run) = take(apply, &key)? else { continue };
+        if !is_ended(&run) {
+            overflow::relist_task(apply, &mut run, call, task.id)?;
+        }
         // The run may have ended, restarted or been reset since.
         if !is_ended(&run) && run.pending.iter().any(|pending| (pending.call, pending.task) == (call, task.id)) {
             sometimes!("a run got the result of a task");

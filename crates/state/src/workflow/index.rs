@@ -12,6 +12,7 @@
 //! | `Timer` | run, calendar time, call | the timer |
 //! | `Child` | run, number of the child | the child's key |
 //! | `Promise` | run, hash of the promise's name | |
+//! | `Task` | run, call, task | the pending call |
 //! | `SignalKey` | run, hash of the idempotency key | hash of the signal |
 //! | `SignalOrder` | run, number of the idempotency key | hash of the key |
 
@@ -38,6 +39,7 @@ pub(super) enum Tag {
     Timer = 12,
     Child = 13,
     Promise = 14,
+    Task = 15,
 }
 
 impl Tag {

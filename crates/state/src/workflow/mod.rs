@@ -307,6 +307,7 @@ fn count_pending(run: &Run, kind: run_entry::Kind) -> usize {
 
 /// Removes a run's journal.
 fn clear(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    overflow::clear_tasks(apply, run)?;
     for place in 0..run.entries {
         apply.rows.remove(Table::RunEntries, &entry_key(run.number, place))?;
     }

@@ -1,11 +1,11 @@
-//! The timers, children and promises that a run's row does not list, from format 8 on.
+//! The timers, children, promises and tasks that a run's row does not list, from format 8 on.
 //!
 //! Each record rewrites the row, so its lists must stay short. An SDK never says that it has abandoned a wait, and a loop
 //! with timeouts leaves thousands. So the row of a deployment's run has its earliest timers and its first children and
-//! promises, and `RunIndexes` has the rest. A Rust handler's children move there when it stops waiting for them.
+//! promises, and `RunIndexes` has the rest. A Rust handler's children and tasks move there when it stops waiting for them.
 
 use cairn_model::error::{Context as _, Fault};
-use cairn_model::proto::v1::{Run, RunName, RunTimer};
+use cairn_model::proto::v1::{PendingCall, Run, RunName, RunTimer};
 use cairn_model::table::{Read, Table};
 use prost::Message as _;
 
@@ -64,6 +64,31 @@ pub(super) fn unlist_child(apply: &mut Apply<'_>, run: &mut Run, name: &RunName)
     apply.rows.put(Table::RunIndexes, &child_key(run.number, &child), &super::key_of(&child))
 }
 
+/// Keeps the call of a task that the handler has dropped. The task's end still answers it, and a cancellation still stops it.
+pub(super) fn unlist_task(apply: &mut Apply<'_>, run: &Run, dropped: &PendingCall) -> Result<(), Fault> {
+    apply.rows.put(Table::RunIndexes, &task_key(run, dropped.call, dropped.task), &dropped.encode_to_vec())
+}
+
+/// Moves a dropped task's call back into the row, if there is one.
+pub(super) fn relist_task(apply: &mut Apply<'_>, run: &mut Run, call: u64, task: u64) -> Result<(), Fault> {
+    let place = task_key(run, call, task);
+    run.pending.extend(table::find::<PendingCall>(&apply.rows, Table::RunIndexes, &place)?);
+    apply.rows.remove(Table::RunIndexes, &place).map(drop)
+}
+
+/// The calls of the tasks that a run has dropped.
+pub(super) fn tasks(rows: &impl Read, run: &Run) -> Result<Vec<PendingCall>, Fault> {
+    table::collect(rows, Table::RunIndexes, Tag::Task.range(&[&number_key(run.number)]))
+}
+
+/// Removes them with the run's journal. They outlast its end, because a reset may await them again.
+pub(super) fn clear_tasks(apply: &mut Apply<'_>, run: &Run) -> Result<(), Fault> {
+    for dropped in tasks(&apply.rows, run)? {
+        apply.rows.remove(Table::RunIndexes, &task_key(run, dropped.call, dropped.task))?;
+    }
+    Ok(())
+}
+
 /// A child of the run with this number has ended.
 pub(super) fn forget_child(apply: &mut Apply<'_>, parent: u64, child: &Run) -> Result<(), Fault> {
     if has_large_runs(apply) {
@@ -106,6 +131,10 @@ pub(super) fn clear(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     }
     run.has_overflow = false;
     Ok(())
+}
+
+fn task_key(run: &Run, call: u64, task: u64) -> Vec<u8> {
+    Tag::Task.key(&[&number_key(run.number), &number_key(call), &number_key(task)])
 }
 
 fn promise_key(run: &Run, topic: &[u8]) -> Vec<u8> {

@@ -192,10 +192,13 @@ fn apply_record(
     Ok(())
 }
 
-/// Stops waiting for a child, a call or a promise, so that it counts against no limit and closes no cycle.
+/// Stops waiting for a child, a call, a promise or a task, so that it counts against no limit and closes no cycle.
 fn abandon(apply: &mut Apply<'_>, run: &mut Run, call: u64) -> Result<(), Fault> {
-    let is_it = |it: &mut PendingCall| it.call == call && matches!(it.kind(), Kind::Child | Kind::Answer);
+    let is_it = |it: &mut PendingCall| it.call == call && matches!(it.kind(), Kind::Child | Kind::Answer | Kind::Task);
     let Some(pending) = run.pending.extract_if(.., is_it).last() else { return Ok(()) };
+    if pending.kind() == Kind::Task {
+        return overflow::unlist_task(apply, run, &pending);
+    }
     let callee = object::stop_awaiting(apply, run, &pending)?;
     let may_be =
         |it: &&v1::RunName| Some(*it) == callee.as_ref() || child_call_name(&it.workflow, &it.id) == pending.name;

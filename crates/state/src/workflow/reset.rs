@@ -17,11 +17,13 @@ use crate::namespace::account::{self, Growth};
 use crate::task;
 
 pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetRun) -> Answer {
-    let Some(run) = find(&apply.rows, workflow, id)? else { return Ok(Err(missing(workflow, id))) };
+    let Some(mut run) = find(&apply.rows, workflow, id)? else { return Ok(Err(missing(workflow, id))) };
     if run.invocation.is_some() {
         return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} is a call of a handler, and cannot be reset"))));
     }
     let entries = tail(&apply.rows, &run, 0)?;
+    let dropped = overflow::tasks(&apply.rows, &run)?;
+    run.pending.extend_from_slice(&dropped);
     let has_room = if is_ended(&run) {
         check_live(apply).and(account::check(&apply.rows, workflow, Growth::Run(run.bytes))?)
     } else {
@@ -34,6 +36,8 @@ pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetR
     detach_children(apply, &run, first)?;
     let Some(mut run) = take(apply, &key(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
     sometimes!("a run was reset");
+    // The handler may await them again.
+    run.pending.extend(dropped);
     let is_known = entries.iter().any(|entry| entry.call == first && !entry.is_cancelled)
         || pending_calls(&run).any(|it| it.call == first);
     let kept = kept(entries, first, is_known);

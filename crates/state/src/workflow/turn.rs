@@ -30,6 +30,7 @@ pub fn is_due(head: &Head, rows: &impl Read, now: ClusterTime) -> Result<bool, F
         || retention::is_due(head, rows, calendar::at(head, now).unwrap_or_default())?
         || object::has_old_results(rows, calendar::at(head, now).unwrap_or_default())?
         || object::has_untold(rows)?
+        || object::unanswered(rows)?.is_some()
         || hosts(rows)?.iter().any(|host| host.gone || is_lost(head, host, now))
         || !placeable(rows)?.is_empty()
         || !settings::admissible(rows)?.is_empty()
@@ -70,6 +71,7 @@ pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
         }
     }
     left -= cancel::go_on(apply, left)?;
+    left -= object::answer_more(apply, left)?;
     left -= object::tell_runs(apply, left)?;
     left -= wake(apply, left)?;
     left -= settings::admit_queued(apply, left)?;

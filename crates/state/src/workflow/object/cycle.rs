@@ -40,10 +40,13 @@ pub(super) fn find(apply: &mut Apply<'_>, queued: &mut Run) -> Result<Option<Str
         invocation(&mut run).wants_suspension = true;
         put(apply, &mut run)?;
     }
-    if since(apply, queued.started_at_ms) >= REPORT_AFTER_MS {
+    let waited_ms = since(apply, queued.started_at_ms);
+    let mut pause_ms = (waited_ms / 4).clamp(CYCLE_GRACE.as_millis() as u64 / 4, RECHECK_MAX_MS);
+    if waited_ms >= REPORT_AFTER_MS {
         queued.blocked = short(&format!("possible call cycle: {}", text(&possible)));
+    } else {
+        pause_ms = pause_ms.min(REPORT_AFTER_MS - waited_ms);
     }
-    let pause_ms = (since(apply, queued.started_at_ms) / 4).clamp(CYCLE_GRACE.as_millis() as u64 / 4, RECHECK_MAX_MS);
     set_timer(apply, queued, OWN_TIMER, pause_ms).map(|()| None)
 }
 

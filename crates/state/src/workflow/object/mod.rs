@@ -35,6 +35,8 @@
 //! | `k` | hash of the handler and the idempotency key | invocation id |
 //! | `e` | calendar time, that hash | invocation id |
 //! | `w` | invocation id, or hash of a promise's name; run, call | the waiting run's key |
+//! | `a` | that id or hash, while its waiters are being answered | the ended run; empty for a promise |
+//! | `o` | the same | their [`v1::CallOutcome`] |
 //! | `d` | deployment, run | the key of a run that has not ended |
 //! | `r` | deployment that has changed; a byte if it is only superseded | the key under `d` of the last run that was told |
 
@@ -73,8 +75,8 @@ pub(super) use self::names::release as release_name;
 pub(crate) use self::operate::signal_from_outside;
 pub(super) use self::operate::{Awaited, note_awaited, operate_for_host};
 pub use self::results::find_invocation;
+pub(super) use self::results::{answer_more, forget_results, has_old_results, stop_awaiting, stop_waiting, unanswered};
 pub(crate) use self::results::{each_result, migrate as migrate_results};
-pub(super) use self::results::{forget_results, has_old_results, stop_awaiting, stop_waiting};
 pub use self::store::{each_object, get_object, state_page};
 use crate::machine::Apply;
 

@@ -179,7 +179,7 @@ pub(in crate::workflow) fn forget_results(apply: &mut Apply<'_>, most: usize) ->
 /// Has a run's call answered with the outcome of a topic.
 pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -> Refusable<()> {
     let (mut start, end) = prefix_range(&tagged(b'w', &[topic]));
-    // An SDK's loop may race one promise with a timeout thousands of times, so its waits count once.
+    // From format 8 on there is no limit, and this only prunes. An SDK's loop may wait thousands of times, and counts once.
     let counts_runs = has_large_runs(apply);
     let mut live = 0;
     while live < WAITERS_MAX
@@ -197,7 +197,8 @@ pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -
         }
         start = Bound::Excluded(place);
     }
-    if live >= WAITERS_MAX {
+    // A promise that was deleted since must not give a new waiter its old value.
+    if apply.rows.get(Table::Invocations, &tagged(b'a', &[topic]))?.is_some() || live >= WAITERS_MAX && !counts_runs {
         let what = "the calls that wait for one result or promise".into();
         return Ok(Err(Reject::LimitReached { what, limit: WAITERS_MAX as u64 }));
     }
@@ -248,28 +249,34 @@ fn waiter(rows: &impl Read, place: &[u8], key: &[u8]) -> Result<Option<u64>, Fau
 }
 
 /// Answers the calls that wait for a topic. `ended` is the run whose result that is; it is taken, and no other is.
+///
+/// One command answers up to [`WAITERS_MAX`] runs, and leaves the others to [`answer_more`].
 pub(super) fn answer_waiters(
     apply: &mut Apply<'_>,
     topic: &[u8],
     outcome: &CallOutcome,
     ended: Option<&Run>,
 ) -> Result<(), Fault> {
-    let waiting = first_rows(&apply.rows, Table::Invocations, prefix_range(&tagged(b'w', &[topic])), usize::MAX)?;
-    let copies_max = WAITERS_MAX * RUN_COMMAND_BYTES_MAX / outcome.encoded_len().max(1);
-    let why =
-        || format!("a result of {} bytes was dropped: over {copies_max} calls wait for it", outcome.encoded_len());
+    let unfinished = tagged(b'a', &[topic]);
+    if apply.rows.get(Table::Invocations, &unfinished)?.is_some() {
+        // All waiters are those of an earlier promise with this name.
+        return Ok(());
+    }
+    let (mut start, end) = prefix_range(&tagged(b'w', &[topic]));
+    let copies_max = (WAITERS_MAX * RUN_COMMAND_BYTES_MAX / outcome.encoded_len().max(1)).clamp(1, WAITERS_MAX);
     // The number of the last deployment's run that got a copy, and that entry's position. A run's waits are adjacent.
     let mut copied = None;
     let mut copies = 0;
-    for (place, key) in waiting {
+    while let Some((place, key)) = first_rows(&apply.rows, Table::Invocations, (start, end.clone()), 1)?.pop() {
+        start = Bound::Excluded(place.clone());
         let number = key_number(&place[1 + ID_BYTES..][..8])?;
         let same_as = copied.filter(|(run, _)| *run == number).map_or(0, |(_, position)| position);
         copies += usize::from(same_as == 0);
-        let outcome = match same_as {
-            0 if copies <= copies_max => outcome,
-            0 => &super::failure(super::OVER_LIMIT, why()),
-            _ => &CallOutcome::default(),
-        };
+        if copies > copies_max && has_large_runs(apply) {
+            apply.rows.put(Table::Invocations, &unfinished, &ended.map(Run::encode_to_vec).unwrap_or_default())?;
+            return apply.rows.put(Table::Invocations, &tagged(b'o', &[topic]), &outcome.encode_to_vec());
+        }
+        let outcome = if same_as == 0 { outcome } else { &CallOutcome::default() };
         apply.rows.remove(Table::Invocations, &place)?;
         ended.iter().try_for_each(|ended| overflow::forget_child(apply, number, ended))?;
         let is_own = ended.is_some_and(|ended| key_of(ended) == key);
@@ -292,6 +299,23 @@ pub(super) fn answer_waiters(
         put(apply, &mut run)?;
     }
     Ok(())
+}
+
+/// The key of the first topic whose waiters are not all answered.
+pub(in crate::workflow) fn unanswered(rows: &impl Read) -> Result<Option<Vec<u8>>, Fault> {
+    first_key(rows, Table::Invocations, prefix_range(b"a"))
+}
+
+/// Answers further waiters of one topic, unless `most` is 0. Returns the number of topics.
+pub(in crate::workflow) fn answer_more(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
+    let Some(place) = unanswered(&apply.rows)?.filter(|_| most > 0) else { return Ok(0) };
+    let topic = &place[1..];
+    let ended = table::find::<Run>(&apply.rows, Table::Invocations, &place)?.filter(|run| run.number > 0);
+    let outcome = table::find(&apply.rows, Table::Invocations, &tagged(b'o', &[topic]))?;
+    let outcome = outcome.unwrap_or_else(|| super::failure(410, "the result was lost"));
+    apply.rows.remove(Table::Invocations, &place)?;
+    apply.rows.remove(Table::Invocations, &tagged(b'o', &[topic]))?;
+    answer_waiters(apply, topic, &outcome, ended.as_ref()).map(|()| 1)
 }
 
 /// Removes the rows of waiters whose promise will not be completed.
