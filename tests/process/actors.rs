@@ -6,7 +6,7 @@ use cairn::actor::{ErrorKind, System};
 use cairn::client::Client;
 use futures_util::FutureExt as _;
 
-use super::running::PATIENCE;
+use super::running::{PATIENCE, free_port};
 use super::secured::Secured;
 use super::*;
 
@@ -203,11 +203,16 @@ fn a_restored_queue_refuses_old_receipts() {
     let [_, _, held, _, later] =
         ["tuple write jobs [1]", "tuple write jobs [2] --ttl 1h", hold, "snapshot save first", hold]
             .map(|line| at(&old, line));
-    assert!(text(&try_at(&old, "snapshot restore first --data-dir plain").stderr).contains("--bump-revision"));
-    at(&old, "snapshot restore first --data-dir new --bump-revision 1000 --mark-compacted");
+    at(&old, "snapshot restore first --data-dir new");
+    let older = Running::member(dir.path(), "older", "127.0.0.1:0", &["--bootstrap", "--format-max", "7"]);
+    at(&older, "tuple write jobs [1]");
+    at(&older, "snapshot save seven");
+    assert!(text(&try_at(&older, "snapshot restore seven --data-dir plain").stderr).contains("--bump-revision"));
     let new = Running::member(dir.path(), "new", "127.0.0.1:0", &[]);
     let [one, two] = [hold; 2].map(|line| at(&new, line));
-    for receipt in [held, later] {
+    at(&old, "snapshot restore first --data-dir twin");
+    let of_twin = at(&Running::member(dir.path(), "twin", "127.0.0.1:0", &[]), hold);
+    for receipt in [held, later, of_twin] {
         assert!(text(&try_at(&new, &format!("tuple ack jobs {receipt}")).stderr).contains("has ended"));
     }
     at(&new, &format!("tuple release jobs {one} --delay 0"));
@@ -216,4 +221,50 @@ fn a_restored_queue_refuses_old_receipts() {
     assert_eq!(at(&new, "tuple read failed [null]"), "[1]");
     at(&new, "snapshot save second");
     at(&new, "snapshot check second");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_ends_subscriptions_and_a_restart_does_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let address = format!("127.0.0.1:{}", free_port());
+    let old = Running::member(dir.path(), "old", &address, &["--bootstrap"]);
+    let does = |line: &str| {
+        let output =
+            node().args(line.split(' ')).env("CAIRN_ENDPOINTS", &address).current_dir(dir.path()).output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+    };
+    let client = Client::new(cairn::os::client_io(None).unwrap(), &[address.parse().unwrap()], PATIENCE);
+    let mut jobs = client.tuples("jobs").subscribe([()]).await.unwrap();
+    // The backup has no row for this space.
+    let empty = client.tuples("empty").subscribe([()]).await.unwrap();
+    old.kill();
+    let old = Running::member(dir.path(), "old", &address, &[]);
+    does("tuple write jobs [1]");
+    assert_eq!(client.within(PATIENCE, jobs.next()).await.unwrap().unwrap().decode::<[u64; 1]>().unwrap(), [1]);
+
+    does("snapshot save backup");
+    does("snapshot restore backup --data-dir new");
+    old.kill();
+    let _new = Running::member(dir.path(), "new", &address, &[]);
+    for (space, mut subscription) in [("jobs", jobs), ("empty", empty)] {
+        does(&format!("tuple write {space} [2]"));
+        let error = client.within(PATIENCE, subscription.next()).await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("tuples may have been missed"), "{space}: {error}");
+    }
+}
+
+#[test]
+fn a_release_with_a_firecracker_table_runs_tasks_with_the_cairn_in_its_path() {
+    let dir = tempfile::tempdir().unwrap();
+    let address = format!("127.0.0.1:{}", free_port());
+    let file = dir.path().join("release.toml");
+    let release = include_str!("../../examples/chat/release.toml");
+    fs::write(&file, format!("{release}\n[embedded]\ndata_dir = 'data'\nlisten = '{address}'\n[firecracker]")).unwrap();
+    assert!(refusal(example("chat").arg(&file).env("PATH", dir.path())).contains("needs the program cairn"));
+    let installed = Path::new(env!("CARGO_BIN_EXE_cairn")).parent().unwrap();
+    let path = format!("{}:{}", installed.display(), std::env::var("PATH").unwrap());
+    let chat = Program::start(dir.path().join("said"), example("chat").arg(&file).env("PATH", path));
+    let output = run(&["run", "--endpoints", &address, "--", "echo", "hello"]);
+    assert_eq!(text(&output.stdout), "hello\n", "{output:?}");
+    chat.terminate();
 }

@@ -176,9 +176,12 @@ impl<R: Read> Reader<R> {
         self.digest.has_actors
     }
 
-    /// Whether its state has tuples, once the first chunk is read.
-    pub fn has_tuples(&self) -> bool {
-        self.digest.head.as_ref().is_some_and(|head| crate::tuple::counters(head).spaces > 0)
+    /// Whether a plain restore keeps the ids of its tuples, and so reuses their receipts. The first chunk must be read.
+    pub fn reuses_receipts(&self) -> bool {
+        self.digest
+            .head
+            .as_ref()
+            .is_some_and(|head| head.format < crate::format::TUPLE_QUEUES && crate::tuple::counters(head).spaces > 0)
     }
 
     /// Rows and bytes read so far.

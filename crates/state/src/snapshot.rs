@@ -219,7 +219,8 @@ pub fn refound(
             volume::on_restored(&mut rows)?;
         }
         if head.format >= format::ACTORS {
-            crate::tuple::on_restored(&mut head, &mut rows, skipped > 0)?;
+            let renumbers = skipped > 0 || head.format >= format::TUPLE_QUEUES;
+            crate::tuple::on_restored(&mut head, &mut rows, renumbers.then(|| xxhash_rust::xxh3::xxh3_64(&auth_key)))?;
         }
         // Skip the fencing tokens issued since the copy was made: attempts, and the systems they wrote to, have seen
         // them.

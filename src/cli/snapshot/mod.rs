@@ -174,7 +174,7 @@ struct Checked {
     version: String,
     executors: Vec<ExecutorRow>,
     has_actors: bool,
-    has_tuples: bool,
+    reuses_receipts: bool,
     blobs: Blobs,
 }
 
@@ -187,7 +187,8 @@ impl Checked {
 
     /// Warns of what a restore without `--bump-revision` issues a second time.
     fn warn_of_reuse(&self) {
-        let reused = [(self.has_actors, "virtual actors' fencing tokens"), (self.has_tuples, "its tuples' receipts")];
+        let reused =
+            [(self.has_actors, "virtual actors' fencing tokens"), (self.reuses_receipts, "its tuples' receipts")];
         for (_, what) in reused.into_iter().filter(|(has, _)| *has) {
             tell!(
                 "warning: {what} from after the backup will be issued again; if any may still be in use, restore \
@@ -227,7 +228,7 @@ fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
         version: head.version.clone(),
         executors: reader.executors().into(),
         has_actors: reader.has_actors(),
-        has_tuples: reader.has_tuples(),
+        reuses_receipts: reader.reuses_receipts(),
         blobs: bundle.read_blobs(None).context(|| format!("read the blobs of {}", file.display()))?,
     })
 }

@@ -245,11 +245,21 @@ pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Skips the ids that were issued after the backup, and ends all subscriptions. If it `renumbers`, the restored tuples
+/// Skips the ids that were issued after the backup, and ends all subscriptions. With a `random` number, the restored tuples
 /// get new ids, too, because their deliveries since the backup are unknown.
-pub(crate) fn on_restored(head: &mut Head, rows: &mut Rows<'_>, renumbers: bool) -> Result<(), Fault> {
+/// The ids differ between two restores of a backup.
+pub(crate) fn on_restored(head: &mut Head, rows: &mut Rows<'_>, random: Option<u64>) -> Result<(), Fault> {
+    let renumbers = random.is_some();
     let counters = head.tuples.get_or_insert_default();
-    let skipped = TOKENS_BEYOND_A_COPY + if renumbers { counters.written } else { 0 };
+    let mut lowest = counters.written + 1;
+    for row in spaces(rows)?.iter().filter(|_| renumbers) {
+        each_row(rows, &row.name, 0, |tuple| {
+            lowest = if tuple.is_removed { lowest } else { lowest.min(tuple.id) };
+            if tuple.is_removed { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+    }
+    let skipped =
+        TOKENS_BEYOND_A_COPY + counters.written + 1 - lowest + random.unwrap_or(0) % (TOKENS_BEYOND_A_COPY * 16);
     counters.written += skipped;
     counters.forgotten = counters.written;
     for row in spaces(rows)? {
