@@ -1,17 +1,20 @@
 //! Actors and tuples beside an embedded node: on several threads, which no seed runs, and at their limits.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use cairn::actor::{
     Activation, Actor, ActorError, Application, ApplicationState, Child, Context, Options, Strategy, Supervisor, System,
 };
-use cairn::client::ClientError;
+use cairn::client::{Client, ClientError};
 use cairn::proto::v1::ActorMessage;
 use cairn::proto::v1::actors_client::ActorsClient;
 use futures_util::future::join_all;
 
-use super::running::{PATIENCE, run, text, until};
+use super::running::{PATIENCE, Running, free_port, run, text, until};
+use super::shipping;
 
 const SENDERS: u64 = 8;
 const ROUNDS: u64 = 40;
@@ -102,7 +105,7 @@ async fn a_node_that_advertises_the_address_of_another_does_not_start() {
 }
 
 #[tokio::test]
-async fn a_full_space_refuses_writes_and_a_subscriber_is_told_what_it_has_missed() {
+async fn a_full_space_refuses_writes_and_dead_letters_and_a_subscriber_is_told_what_it_has_missed() {
     let dir = tempfile::tempdir().unwrap();
     let node = cairn::open(dir.path()).await.unwrap();
     let (client, large) = (node.client(PATIENCE), "x".repeat(65_000));
@@ -116,10 +119,18 @@ async fn a_full_space_refuses_writes_and_a_subscriber_is_told_what_it_has_missed
     };
     assert!(refusal.contains("the bytes of one tuple space") && refusal.contains("67108864"), "{refusal}");
     assert_eq!(space.count([()]).await, Ok(1_032));
-    client.tuples("other").write([&large]).await.unwrap();
+    let other = client.tuples("other").with_dead_letters("large", 1);
+    other.write([&large]).await.unwrap();
+    let held = other.take_held([()], Duration::ZERO, PATIENCE).await.unwrap().unwrap();
+    other.release(held.receipt()).await.unwrap();
+    let refusal = other.take([()], Duration::ZERO).await.unwrap_err().to_string();
+    assert!(refusal.contains("the bytes of one tuple space, for a write to large"), "{refusal}");
+    assert_eq!(other.count([()]).await, Ok(1));
     for _ in 0..300 {
         space.take([()], Duration::ZERO).await.unwrap().unwrap();
     }
+    assert_eq!(other.take([()], Duration::ZERO).await, Ok(None));
+    assert_eq!((other.count([()]).await, space.count([()]).await), (Ok(0), Ok(733)));
     space.write([&large]).await.unwrap();
     assert!(behind.next().await.unwrap_err().to_string().contains("tuples may have been missed"));
     node.stop().await;
@@ -180,4 +191,104 @@ async fn a_release_goes_on_without_an_application_that_is_stopped_during_its_sta
     let states = ["slow", "user", "other"].map(|name| release.system().application_state(name).unwrap());
     assert_eq!(states, [ApplicationState::Stopped, ApplicationState::Stopped, ApplicationState::Running]);
     release.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readyz_answers_503_while_a_check_fails() {
+    static IS_UP: AtomicBool = AtomicBool::new(true);
+    let dir = tempfile::tempdir().unwrap();
+    let node = cairn::open(dir.path()).await.unwrap();
+    // On a busy machine, a short lease could make the node unready, too.
+    let system = node.actors_with(System::builder("a").heartbeat_interval_ms(60_000)).await.unwrap();
+    let db = Application::new("db", "1", |setup| async move {
+        setup.check("ping", || async {
+            if IS_UP.load(Ordering::Relaxed) { Ok(()) } else { Err(ActorError::new("down")) }
+        });
+        Ok(Supervisor::new("db", Strategy::OneForOne))
+    });
+    system.add_application(db.check_interval(Duration::from_secs(3_600))).unwrap();
+    system.start_application("db").await.unwrap();
+    let get = |path: &str| shipping::get(system.address().unwrap().port(), path).unwrap();
+    for (is_up, answer) in [(true, "200 ok"), (false, "503 not ready"), (true, "200 ok")] {
+        IS_UP.store(is_up, Ordering::Relaxed);
+        assert_eq!(system.check_dependency("ping").await.is_ok(), is_up);
+        assert_eq!(get("/readyz"), answer);
+        assert!(get("/metrics").contains(&format!("\ncairn_actor_node_ready {}\n", u8::from(is_up))));
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metrics_count_dead_letters_and_failed_activations() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = cairn::open(dir.path()).await.unwrap();
+    let system = node.actors("a").await.unwrap();
+    let counts = || {
+        let page = shipping::get(system.address().unwrap().port(), "/metrics").unwrap();
+        ["cairn_actor_dead_letters_total ", "cairn_actor_activation_failures_total "]
+            .map(|name| page.lines().find_map(|line| line.strip_prefix(name)).unwrap().parse::<u64>().unwrap())
+    };
+    assert_eq!(counts(), [0, 0]);
+    system.spawn("gauge", Gauge(0.0)).unwrap().tell("no number".into()).await.unwrap();
+    until("the message is a dead letter", || system.dead_letters() == 1);
+    assert_eq!(counts(), [1, 0]);
+
+    // On a busy machine, one call may cause several attempts.
+    let attempts = Arc::<AtomicU64>::default();
+    let shared = attempts.clone();
+    let factory = move |_| {
+        shared.fetch_add(1, Ordering::Relaxed);
+        std::future::ready(Err::<Gauge, _>(ActorError::new("no database")))
+    };
+    system.register_kind("gauge", factory).await.unwrap();
+    let refusal = system.actor::<Gauge>("gauge/1").unwrap().ask_within("loaded".into(), PATIENCE).await.unwrap_err();
+    assert!(refusal.to_string().contains("no database"), "{refusal}");
+    assert_eq!(counts(), [1, attempts.load(Ordering::Relaxed)]);
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_release_names_what_its_firecracker_table_lacks() {
+    let cluster = tempfile::tempdir().unwrap();
+    let node = cairn::open(cluster.path()).await.unwrap();
+    let remote = format!("cluster.endpoints = ['{}']", node.address());
+    let embedded = format!("embedded = {{ data_dir = 'data', cairn_path = '{}' }}", env!("CARGO_BIN_EXE_cairn"));
+    let no_cairn = "embedded = { data_dir = 'data', cairn_path = 'missing' }".to_owned();
+    for (member, table, why) in [
+        (&remote, "[firecracker]", "[firecracker] needs [embedded]"),
+        (&no_cairn, "[firecracker]", "embedded.cairn_path \"DIR/missing\""),
+        (&embedded, "", "has no use without [firecracker]"),
+        (&embedded, "firecracker.kernel = 'missing'", "unknown field `kernel`"),
+        (&embedded, "firecracker.binary_path = 'missing'", "firecracker.binary_path \"DIR/missing\""),
+        (&embedded, "firecracker.kernel_path = 'missing'", "firecracker.kernel_path \"DIR/missing\""),
+        (&embedded, "firecracker.rootfs_path = 'missing'", "firecracker.rootfs_path \"DIR/missing\""),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("release.toml");
+        std::fs::write(&file, format!("node.name = 'a'\n{member}\n{table}")).unwrap();
+        let refusal = cairn::release::start(file, []).await.map(drop).expect_err(why).to_string();
+        assert!(refusal.replace(dir.path().to_str().unwrap(), "DIR").contains(why), "{refusal}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn members_rejoin_their_group_when_a_restore_repeats_their_incarnation() {
+    let dir = tempfile::tempdir().unwrap();
+    let address = format!("127.0.0.1:{}", free_port());
+    let old = Running::member(dir.path(), "old", &address, &["--bootstrap"]);
+    let [backup, new] = ["backup", "new"].map(|name| dir.path().join(name).display().to_string());
+    assert!(run(&["snapshot", "save", &backup, "--endpoints", &address]).status.success());
+    assert!(run(&["snapshot", "restore", &backup, "--data-dir", &new]).status.success());
+    let io = cairn::os::client_io(None).unwrap();
+    let client = Client::new(io.clone(), &[address.parse().unwrap()], PATIENCE);
+    let system = System::builder("a").start(io, client.clone()).await.unwrap();
+    system.group("all").unwrap().join(&system.spawn("tally", Tally::default()).unwrap()).await.unwrap();
+    let incarnation = system.statistics().incarnation;
+    old.kill();
+    let _new = Running::member(dir.path(), "new", &address, &[]);
+    let rejoined =
+        async { while !matches!(client.get("/cairn/actors/directory/groups/all/tally@a").await, Ok(Some(_))) {} };
+    client.within(PATIENCE, rejoined).await.unwrap();
+    assert_eq!(system.statistics().incarnation, incarnation);
 }

@@ -1,6 +1,6 @@
 //! Applications: order, failures, checks and shutdown.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::*;
 
@@ -148,5 +148,65 @@ fn dependents_fail_with_a_root_supervisor_until_they_are_started_again() {
         );
         assert_eq!(system.start_application("web").await.unwrap(), ["db", "web"]);
         assert!(system.readiness().is_ready());
+    });
+}
+
+#[test]
+fn a_check_runs_at_its_interval_and_fails_after_hanging_for_five_seconds() {
+    /// Its check passes twice, and then hangs.
+    fn hanging(name: &'static str, runs: Arc<AtomicU64>) -> Application {
+        Application::new(name, "1", move |setup| {
+            let runs = runs.clone();
+            setup.check("ping", move || {
+                let hangs = runs.fetch_add(1, Ordering::Relaxed) >= 2;
+                async move { if hangs { std::future::pending().await } else { Ok(()) } }
+            });
+            std::future::ready(Ok(Supervisor::new(name, Strategy::OneForOne)))
+        })
+    }
+    on_a_node(|system, _| async move {
+        for (name, interval) in [("default", None), ("often", Some(seconds(1))), ("seldom", Some(seconds(12)))] {
+            let runs = Arc::<AtomicU64>::default();
+            let application = interval.into_iter().fold(hanging(name, runs.clone()), Application::check_interval);
+            system.add_application(application).unwrap();
+            system.start_application(name).await.unwrap();
+            // Each event is observed from 100 ms before it to 100 ms after it.
+            system.sleep(millis(100)).await;
+            for count in [1, 2] {
+                system.sleep(interval.unwrap_or(seconds(5)) - millis(200)).await;
+                assert_eq!(runs.load(Ordering::Relaxed), count, "{name}");
+                system.sleep(millis(200)).await;
+                assert_eq!(runs.load(Ordering::Relaxed), count + 1, "{name}");
+            }
+            system.sleep(seconds(5) - millis(200)).await;
+            assert!(system.readiness().is_ready(), "{name}");
+            system.sleep(millis(200)).await;
+            assert_eq!(system.readiness().troubles, [format!("check ping of {name} fails: it took longer than 5s")]);
+            system.stop_application(name).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_failed_start_of_a_singleton_or_a_kind_counts_for_a_minute() {
+    async fn is_unready_for_a_minute(system: &System, words: &str) {
+        system.sleep(seconds(59)).await;
+        let troubles = system.readiness().troubles;
+        assert!(matches!(&troubles[..], [why] if why.contains(words)), "{troubles:?}");
+        system.sleep(seconds(2)).await;
+        assert_eq!(system.readiness().troubles, [""; 0]);
+    }
+    on_a_node(|system, log| async move {
+        serve_probes(&system, "cart", &log, vec![Do::Fail]).await;
+        for address in ["cart/1", "cart/1", "cart/2"] {
+            assert!(system.readiness().is_ready(), "one actor's failures do not count");
+            fails(system.actor::<Probe>(address).unwrap().ask(Do::Add(1)).await, ErrorKind::Unavailable, "on purpose");
+        }
+        is_unready_for_a_minute(&system, "the activation of cart/2 failed").await;
+
+        let leader = Child::singleton("leader", move || Probe { on_start: vec![Do::Fail], ..log.probe() });
+        let tree = Supervisor::new("root", Strategy::OneForOne).child(leader);
+        fails(system.supervise(tree).await.map(drop), ErrorKind::Failed, "on purpose");
+        is_unready_for_a_minute(&system, "the start of the singleton leader failed").await;
     });
 }

@@ -163,3 +163,38 @@ fn a_repeating_timer_keeps_no_activation() {
         assert_eq!(system.statistics().activations, 0);
     });
 }
+
+/// Defers its reply until its stop hook.
+struct Parting(Option<Deferred<Self>>);
+
+impl Actor for Parting {
+    type Message = ();
+    type Reply = u64;
+
+    async fn handle(&mut self, (): (), context: &mut Context<Self>) -> Result<u64, ActorError> {
+        self.0 = Some(context.defer());
+        Ok(0)
+    }
+
+    async fn stopped(&mut self, _: &Exit, _: &mut Context<Self>) {
+        self.0.take().unwrap().reply(7);
+    }
+}
+
+#[test]
+fn a_deferred_reply_from_the_stop_hook_reaches_another_node() {
+    simulate(0..3, |sim| async move {
+        let boot = |system: System| async move {
+            system.spawn("p", Parting(None))?;
+            let leader = Child::singleton("leader", || Parting(None));
+            system.supervise(Supervisor::new("root", Strategy::OneForOne).child(leader)).await?;
+            system.register_kind("lobby", |_| async { Ok(Parting(None)) }).await
+        };
+        let (a, caller) = (sim.node("a", boot).await, empty(&sim, "caller").await);
+        let asks = ["p@a", "leader@global", "lobby/1"]
+            .map(|address| caller.run(move |system| async move { system.actor::<Parting>(address)?.ask(()).await }));
+        sim.sleep(seconds(1)).await;
+        a.shutdown().await;
+        assert_eq!(futures_util::future::join_all(asks).await, [Ok(7), Ok(7), Ok(7)]);
+    });
+}

@@ -235,3 +235,71 @@ fn a_link_a_timer_or_the_option_keeps_an_actor_in_place() {
         assert!(!moves.is_empty() && moves.iter().all(|it| it.contains(" free/")), "{moves:?}");
     });
 }
+
+#[test]
+fn a_deferred_reply_keeps_an_actor_in_place_until_it_is_sent() {
+    simulate([0], |sim| async move {
+        let log = Log::default();
+        let a = sim.node("a", version(&log, true)).await;
+        let pair = |id: u64| {
+            a.run(move |system| async move {
+                system.actor::<Probe>(&format!("cart/{id}"))?.ask_within(Do::Pair, seconds(120)).await
+            })
+        };
+        let waiting: Vec<_> = (0..8).map(pair).collect();
+        sim.sleep(seconds(1)).await;
+        let nodes = [a.clone(), sim.node("b", version(&log, true)).await];
+        sim.sleep(seconds(60)).await;
+        assert_eq!(activations(&nodes).await, [8, 0]);
+        let replies = join_all((0..8).map(pair).chain(waiting)).await;
+        assert!(replies.iter().all(Result::is_ok), "{replies:?}");
+        sim.sleep(seconds(60)).await;
+        assert_ne!(activations(&nodes).await[1], 0);
+    });
+}
+
+#[test]
+fn a_ready_node_gets_a_singleton_before_an_unready_one() {
+    simulate(0..2, |sim| async move {
+        let log = Log::default();
+        let holder = sim.node("holder", version(&log, true)).await;
+        let _sick = sim.node("sick", version(&log, false)).await;
+        let ready = sim.node("ready", version(&log, true)).await;
+        sim.sleep(seconds(2)).await;
+        log.take();
+        // The ready node learns of the release late, so it would lose a plain race.
+        ready.pause();
+        holder.shutdown().await;
+        sim.sleep(millis(400)).await;
+        ready.resume();
+        sim.sleep(seconds(2)).await;
+        assert_eq!(log.take(), ["stop leader@holder: shut down", "start leader@ready"]);
+        ready.shutdown().await;
+        sim.sleep(seconds(2)).await;
+        assert_eq!(log.take(), ["stop leader@ready: shut down", "start leader@sick"]);
+    });
+}
+
+#[test]
+fn with_the_defaults_neither_a_hanging_nor_a_slow_factory_fails_a_call() {
+    let taking = |span: u64| {
+        move |system: System| async move {
+            let probe = move || Probe { on_start: vec![Do::Sleep(span)], ..Log::default().probe() };
+            system.register_kind("cart", move |_| std::future::ready(Ok(probe()))).await
+        }
+    };
+    for (old, new, is_used) in [(10, 600_000, false), (8_000, 8_000, true), (10, 4_000, true)] {
+        simulate(0..2, move |sim| async move {
+            let caller = empty(&sim, "caller").await;
+            let _old = sim.node("old", taking(old)).await;
+            ask(&caller, "cart/first", Do::Add(1)).await.unwrap();
+            let new = [sim.node("new", taking(new)).await];
+            for number in 0..6 {
+                assert_eq!(ask(&caller, &format!("cart/{number}"), Do::Add(1)).await, Ok(1));
+                sim.sleep(seconds(2)).await;
+            }
+            assert_eq!(activations(&new).await != [0], is_used);
+            assert_eq!(new[0].run(|system| async move { system.readiness().troubles.is_empty() }).await, is_used);
+        });
+    }
+}

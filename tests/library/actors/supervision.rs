@@ -146,3 +146,24 @@ fn a_crashed_child_keeps_its_global_name_and_its_groups() {
         assert_eq!(pool.ask_one(Do::Add(1)).await, Ok(2));
     });
 }
+
+#[test]
+fn a_crashed_child_keeps_its_configured_and_its_attached_facets() {
+    struct Plus(u64);
+    impl Facet<Probe> for Plus {
+        async fn handle(&self, message: Do, next: Next<'_, Probe>) -> Result<u64, ActorError> {
+            next.run(message).await.map(|sum| sum + self.0)
+        }
+    }
+    on_a_node(|system, log| async move {
+        let child = Child::with("p", move || log.probe(), Options::new().facet(Plus(10)));
+        let _root = system.supervise(Supervisor::new("root", Strategy::OneForOne).child(child)).await.unwrap();
+        let p = system.actor::<Probe>("p").unwrap();
+        p.attach(Plus(100)).unwrap();
+        assert_eq!(p.ask(Do::Add(1)).await, Ok(111));
+        for crash in [Do::Panic, Do::Fail] {
+            fails(p.ask(crash).await, ErrorKind::Failed, "on purpose");
+            assert_eq!(p.ask(Do::Add(1)).await, Ok(111));
+        }
+    });
+}

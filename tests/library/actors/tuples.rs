@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use cairn::client::ClientError;
+use cairn::proto::v1::tuples_client::TuplesClient;
+use cairn::proto::v1::{MatchRequest, PatternField};
 use serde_json::{Value, json};
 
 use super::*;
@@ -153,5 +155,44 @@ fn a_hold_outlasts_its_ttl_and_an_outage_and_a_dead_letter_never_expires() {
             assert_eq!(dead.count([2]).await, Ok(1));
         })
         .await;
+    });
+}
+
+#[test]
+fn a_whole_float_equals_its_integer() {
+    simulate([0], |sim| {
+        sim.run(|client| async move {
+            let space = client.tuples("s");
+            for tuple in [json!([7]), json!([7.0]), json!([7.5]), json!(["7"])] {
+                space.write(tuple).await.unwrap();
+            }
+            for pattern in [json!([7]), json!([7.0]), json!([{ "type": "integer" }])] {
+                assert_eq!(space.count(&pattern).await, Ok(2), "{pattern}");
+            }
+            assert_eq!(space.count([7.5]).await, Ok(1));
+        })
+    });
+}
+
+#[test]
+fn a_waiting_call_writes_nothing_to_the_log() {
+    simulate([0], |sim| {
+        sim.run(|client| async move {
+            let space = client.tuples("s");
+            space.write(["no", "match"]).await.unwrap();
+            // Until the writer's session has expired, the leader writes entries to advance cluster time.
+            client.pause(cairn::limits::SESSION_TTL + seconds(30)).await;
+            let before = client.status().await.unwrap();
+            assert_eq!(space.read([()], seconds(5)).await, Ok(None));
+            assert_eq!(space.take([()], seconds(5)).await, Ok(None));
+            assert_eq!(space.take_held([()], seconds(5), seconds(1)).await, Ok(None));
+            // The gRPC service has a waiting loop of its own.
+            let address = before.members[0].member.as_ref().unwrap().address.parse().unwrap();
+            let mut service = TuplesClient::new(client.io.network.connect(&address));
+            let pattern = vec![PatternField::default()];
+            let request = MatchRequest { space: "s".into(), pattern, wait_ms: 5_000, ..MatchRequest::default() };
+            assert_eq!(service.take(request).await.unwrap().into_inner().tuple, None);
+            assert_eq!(client.status().await.unwrap().last_index, before.last_index);
+        })
     });
 }

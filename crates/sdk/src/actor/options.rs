@@ -80,6 +80,8 @@ impl<A: Actor> Options<A> {
 
     /// Sets how long the factory and the start hook of a virtual actor may each take before another node is tried, from
     /// 1 ms; the default is 30 seconds. Below the callers' timeout, a node whose activations hang fails no call.
+    ///
+    /// Without this setting, a node's first activations of a kind have three to six seconds if another node's took under two.
     pub fn start_timeout(self, timeout: Duration) -> Self {
         Self { start_timeout: Some(timeout), ..self }
     }

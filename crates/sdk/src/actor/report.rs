@@ -72,6 +72,8 @@ impl Core {
             incarnation: registration.as_ref().map_or(0, |it| it.incarnation),
             address: self.cluster.as_ref().map(|cluster| cluster.address.to_string()).unwrap_or_default(),
             kinds: self.cluster.as_ref().map(|cluster| cluster.kinds.names()).unwrap_or_default(),
+            quick_kinds: self.cluster.as_ref().map(|cluster| cluster.kinds.quick(false)).unwrap_or_default(),
+            quick_kinds_with_state: self.cluster.as_ref().map(|cluster| cluster.kinds.quick(true)).unwrap_or_default(),
             unreachable: String::new(),
             troubles: self.troubles(),
             uptime_ms: self.io.clock.now().since(self.began).as_millis() as u64,

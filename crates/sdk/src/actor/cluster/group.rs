@@ -36,8 +36,8 @@ pub(super) struct Memberships(Mutex<BTreeMap<Key, Membership>>);
 struct Membership {
     /// A join has succeeded.
     has_joined: bool,
-    /// The incarnation that has published it, or is about to; 0 after a failure.
-    incarnation: u64,
+    /// The serial of the registration that has published it, or is about to; 0 after a failure.
+    serial: u64,
     /// Its actor is about to stop. Only this node still sends to it.
     is_withdrawn: bool,
     /// Its actor waits for a global name.
@@ -250,7 +250,7 @@ pub(in crate::actor) fn set_standby(control: &Control, is_standby: bool) {
     let registration = cluster.registration().ok().filter(|_| is_standby);
     for ((group, name), membership) in lock(&cluster.memberships.0).iter_mut().filter(|(key, _)| key.1 == control.name)
     {
-        (membership.is_standby, membership.incarnation) = (is_standby, 0);
+        (membership.is_standby, membership.serial) = (is_standby, 0);
         registration.iter().for_each(|it| drop(it.publisher.release(claim_of(Kind::Member, group, name))));
     }
 }
@@ -266,20 +266,20 @@ pub(super) fn withdrawn(core: &Core, group: &str) -> Vec<String> {
 }
 
 fn publish(core: &Arc<Core>, registration: &Registration, key: Key) -> oneshot::Receiver<Result<(), Error>> {
-    let ((sender, outcome), shared, incarnation) = (oneshot::channel(), core.clone(), registration.incarnation);
+    let ((sender, outcome), shared, serial) = (oneshot::channel(), core.clone(), registration.serial);
     let Some(cluster) = &core.cluster else { return outcome };
     // Under the lock, so that a release cannot pass the claim.
     let mut memberships = lock(&cluster.memberships.0);
     match memberships.get_mut(&key) {
-        Some(it) if it.is_withdrawn || it.has_joined && it.incarnation == incarnation => drop(sender.send(Ok(()))),
+        Some(it) if it.is_withdrawn || it.has_joined && it.serial == serial => drop(sender.send(Ok(()))),
         Some(membership) => {
-            membership.incarnation = incarnation;
+            membership.serial = serial;
             registration.publisher.claim(claim_of(Kind::Member, &key.0, &key.1), move |result| {
                 let Some(cluster) = &shared.cluster else { return };
                 let mut memberships = lock(&cluster.memberships.0);
                 let is_kept = memberships.get_mut(&key).is_some_and(|membership| {
                     membership.has_joined |= result.is_ok();
-                    membership.incarnation = if result.is_ok() { incarnation } else { 0 };
+                    membership.serial = if result.is_ok() { serial } else { 0 };
                     membership.has_joined
                 });
                 drop(memberships);
@@ -305,7 +305,7 @@ fn remove(core: &Core, key: &Key) {
 /// Publishes the memberships that an earlier incarnation had, or whose claim has failed.
 pub(super) fn republish(core: &Arc<Core>, cluster: &Cluster, registration: &Registration) {
     let is_due = |(_, it): &(&Key, &Membership)| {
-        it.has_joined && !it.is_withdrawn && !it.is_standby && it.incarnation != registration.incarnation
+        it.has_joined && !it.is_withdrawn && !it.is_standby && it.serial != registration.serial
     };
     let due: Vec<Key> = lock(&cluster.memberships.0).iter().filter(is_due).map(|(key, _)| key.clone()).collect();
     due.into_iter().for_each(|key| drop(publish(core, registration, key)));

@@ -39,6 +39,8 @@ const SWEEP_PERIOD: Duration = Duration::from_secs(30);
 
 pub(in crate::actor) struct Registration {
     pub(in crate::actor) incarnation: u64,
+    /// Unique in this process. A restored cluster may issue an incarnation again.
+    pub(super) serial: u64,
     pub(in crate::actor) secret: Bytes,
     pub(in crate::actor) ticket_key: Bytes,
     pub(in crate::actor) lease: Arc<Lease>,
@@ -136,6 +138,7 @@ async fn register(core: &Arc<Core>, cluster: &Cluster) -> Result<Arc<Registratio
     let ChangeActorsReply { incarnation, ticket_key, .. } = reply;
     let registration = Arc::new(Registration {
         incarnation,
+        serial: core.number(),
         secret,
         ticket_key,
         lease,

@@ -19,7 +19,8 @@ use bytes::Bytes;
 
 use cairn_model::proto::v1::actor_claim;
 use cairn_model::rules::actor::{ActorAddress, STATES};
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, OptionFuture};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot};
 
@@ -158,6 +159,7 @@ pub(in crate::actor) trait Kind: Send + Sync {
         registration: &'a Registration,
         activation: Activation,
         hand_over: &'a Notify,
+        hanging: Option<BoxFuture<'a, Error>>,
         saved: Saved,
     ) -> BoxFuture<'a, Result<Arc<dyn AnyCell>, Error>>;
 }
@@ -194,6 +196,7 @@ impl<A: Remote> Kind for Typed<A> {
         registration: &'a Registration,
         activation: Activation,
         hand_over: &'a Notify,
+        hanging: Option<BoxFuture<'a, Error>>,
         saved: Saved,
     ) -> BoxFuture<'a, Result<Arc<dyn AnyCell>, Error>> {
         Box::pin(async move {
@@ -204,12 +207,20 @@ impl<A: Remote> Kind for Typed<A> {
                 async || registration.lease.wait(&*core.io.clock).await.then_some(()).ok_or_else(publisher::lost);
             holds().await?;
             let timeout = self.1.start_timeout.unwrap_or(START_TIMEOUT);
-            let mut interrupted = std::pin::pin!(async {
+            let stopped = async {
                 hand_over.notified().await;
                 // The request stands if the start succeeds in time.
                 hand_over.notify_one();
                 core.io.clock.sleep(START_GRACE).await;
                 Error::unavailable(format!("node {} has stopped serving {address}", core.name))
+            };
+            let hanging = OptionFuture::from(hanging.filter(|_| self.1.start_timeout.is_none()));
+            let mut interrupted = std::pin::pin!(async {
+                tokio::select! {
+                    biased;
+                    error = stopped => error,
+                    Some(error) = hanging => error,
+                }
             });
             let actor = tokio::select! {
                 biased;
@@ -325,6 +336,7 @@ pub(in crate::actor) fn open(
         }
         None => {
             let registered = core.cluster.as_ref().and_then(|cluster| cluster.kinds.get(kind));
+            let may_go_elsewhere = opener.may_decline && opener.factory.is_none();
             let served = match (opener.factory, registered) {
                 _ if core.is_closed() => return refuse("does not serve"),
                 (Some(own), _) => Served::new(own, None),
@@ -345,7 +357,10 @@ pub(in crate::actor) fn open(
                 is_leaving: false,
             };
             slots.insert(address.clone(), slot);
-            core.detach("activation", live(core.clone(), registration.clone(), address, served, hand_over));
+            core.detach(
+                "activation",
+                live(core.clone(), registration.clone(), address, served, hand_over, may_go_elsewhere),
+            );
         }
     }
 }
@@ -356,6 +371,7 @@ async fn live(
     address: String,
     served: Arc<Served>,
     hand_over: Arc<Notify>,
+    may_go_elsewhere: bool,
 ) {
     let (activations, claim) = (&registration.activations, claim_of(actor_claim::Kind::Activation, &address, ""));
     let token = registration.publisher.submit(Some(claim.clone())).await;
@@ -366,8 +382,17 @@ async fn live(
             token.map_err(|it| if it.kind() == ErrorKind::Taken { Error::unavailable(it.to_string()) } else { it })?;
         let (state, saved) = Saved::read(&core.cluster()?.client, &address, token).await?;
         let (system, scope) = (System(core.clone()), served.scope.clone());
+        let has_state = saved.is_some();
         let activation = Activation { system, address: address.clone(), token, saved, scope };
-        served.observe(&core, &address, served.kind.start(&registration, activation, &hand_over, state)).await
+        let hanging = may_go_elsewhere.then(|| served.hanging(&core, &address, has_state).boxed());
+        served
+            .observe(
+                &core,
+                &address,
+                has_state,
+                served.kind.start(&registration, activation, &hand_over, hanging, state),
+            )
+            .await
     })
     .await;
     if let Ok(cell) = &started {
