@@ -303,3 +303,24 @@ fn with_the_defaults_neither_a_hanging_nor_a_slow_factory_fails_a_call() {
         });
     }
 }
+
+#[test]
+fn no_actor_is_stopped_for_balance_while_an_alarm_would_refuse_its_activation() {
+    use cairn::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+    simulate([0], |sim| async move {
+        let log = Log::default();
+        let a = sim.node("a", version(&log, true)).await;
+        for number in 0..12 {
+            ask(&a, &format!("cart/{number}"), Do::Add(1)).await.unwrap();
+        }
+        let nodes = [a, sim.node("b", version(&log, true)).await];
+        for action in [AlarmAction::Activate, AlarmAction::Deactivate] {
+            let alarm = AlarmRequest { action: action.into(), member_id: 1, alarm: AlarmType::Nospace.into() };
+            let command = cairn::proto::v1::command::Kind::Alarm(alarm);
+            sim.run(|client| async move { client.execute(command).await }).await.unwrap();
+            sim.sleep(seconds(30)).await;
+            let counts = activations(&nodes).await;
+            assert_eq!((counts[0] + counts[1], counts[1] > 0), (12, action == AlarmAction::Deactivate));
+        }
+    });
+}

@@ -56,8 +56,13 @@ pub fn locate(
 }
 
 /// The nodes that serve the kind of a virtual actor, with the loads by which [`locate`] picks one.
+///
+/// There are none during an alarm, which would refuse the next activation of an actor that was stopped to balance them.
 pub fn loads(head: &Head, rows: &View, address: &ActorAddress) -> Result<Vec<ActorNodeLoad>, NoAnswer> {
     let ActorAddress::Virtual { kind, .. } = address else { return Ok(Vec::new()) };
+    if head.alarms_no_space + head.alarms_corrupt > 0 {
+        return Ok(Vec::new());
+    }
     let serving = nodes(&Store::of(head, rows))?.into_iter().filter(|node| node.record.kinds.contains(kind));
     let index = rows.index().read().expect("no code panics while it holds the index");
     Ok(serving.map(|node| ActorNodeLoad { load: index.count_leased(node.lease) as u64, node: node.name }).collect())

@@ -74,9 +74,11 @@ async fn shed(core: &Arc<Core>, cluster: &Cluster, registration: &Registration, 
     }
 }
 
+/// `None` if the cluster does not answer, or has an alarm.
 async fn read_loads(cluster: &Cluster, kind: &str) -> Option<BTreeMap<String, u64>> {
     let asked = LocateActor { address: format!("{kind}/any"), wants_loads: true, ..LocateActor::default() };
-    Some(cluster.client.locate_actor(asked).await.ok()?.loads.into_iter().map(|it| (it.node, it.load)).collect())
+    let loads = cluster.client.locate_actor(asked).await.ok()?.loads;
+    (!loads.is_empty()).then(|| loads.into_iter().map(|it| (it.node, it.load)).collect())
 }
 
 /// Stops up to `most` actors that are between messages, and have no link, and no timer or reply pending.
