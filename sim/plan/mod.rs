@@ -488,7 +488,8 @@ impl Plan {
         plan.has_packages |= plan.has_services && rng.stream("plan/packages").chance(600);
         let publishers = u64::from(plan.runs_services(rng)) + 2 * u64::from(plan.has_networks);
         plan.keys_quota = plan.keys_quota.map(|quota| quota + publishers * ADDRESS_BYTES);
-        plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_deploys()) * ACTOR_KEY_BYTES);
+        plan.keys_quota =
+            plan.keys_quota.map(|quota| quota + u64::from(plan.has_deploys()) * (ACTOR_KEY_BYTES + SHELF_KEY_BYTES));
         plan.lease_reads &= plan.clocks_hold();
         plan
     }
@@ -504,6 +505,8 @@ const ADDRESS_BYTES: u64 = 1_500;
 
 /// The most bytes of keys that the load of actors has at once: records, claims and saved states.
 pub const ACTOR_KEY_BYTES: u64 = 5_000;
+/// The claims of the 48 shelves in `load/deploys`, and the history of moving half of them.
+const SHELF_KEY_BYTES: u64 = 48 * 90 + 24 * 170;
 
 /// Test tokens with the prefix `word`. If several are given, the first is sent.
 pub fn tokens(word: &str) -> Tokens {
