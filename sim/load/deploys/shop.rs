@@ -1,7 +1,7 @@
 //! The application that is deployed. Its actors call each other in handlers and hooks:
 //!
 //! ```text
-//!   leader@global ──► the group `pool` ──► cart/N ◄──► cart/M ──► stock/N ──► audit, on the same node
+//!   seller@global ──► the group `pool` ──► cart/N ◄──► cart/M ──► stock/N ──► audit, on the same node
 //! ```
 
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use crate::oracle::deploys::{GRACEFUL, Ledger};
 
 pub const NAME: &str = "shop";
 pub const POOL: &str = "pool";
-pub const LEADER: &str = "leader@global";
+/// The load of actors may run beside this one, and has the global name `leader`.
+pub const LEADER: &str = "seller@global";
 /// The kind that stays active, so that only rebalancing moves it.
 pub const SHELF: &str = "shelf";
 pub const CARTS: u64 = 6;
@@ -187,7 +188,7 @@ pub fn application(ledger: &Arc<Ledger>, defect: Defect, idle: Duration) -> Appl
         let tree = Supervisor::new(NAME, Strategy::OneForOne)
             .child(Child::new("audit", part(Role::Audit)))
             .child(Child::with("worker", part(Role::Worker), Options::new().mailbox(4)))
-            .child(Child::singleton_with("leader", part(Role::Leader), Options::new().mailbox(512)));
+            .child(Child::singleton_with("seller", part(Role::Leader), Options::new().mailbox(512)));
         std::future::ready(Ok(tree))
     })
 }
