@@ -1,6 +1,7 @@
 //! The event log: the cluster's decisions, with their subjects and reasons. The entry that makes a decision also writes
 //! its event.
 
+use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 
 use cairn_model::error::Fault;
@@ -39,12 +40,10 @@ pub(crate) fn note(apply: &mut Apply<'_>, event: Event) -> Result<(), Fault> {
     apply.head.events += 1;
     let number = apply.head.events;
     let at_ms = calendar::now(&apply.head).unwrap_or_default().0;
-    let event = Event { number, at_ms, ..event };
-    apply.rows.put(Table::Events, &number_key(number), &event.encode_to_vec())?;
-    if !event.job.is_empty() {
-        apply.rows.put(Table::JobEvents, &job_key(&event.job, number), &[])?;
-        apply.jobs_with_new_events.insert(event.job);
+    if apply.new_events.len() as u64 == EVENTS_KEPT {
+        apply.new_events.pop_front();
     }
+    apply.new_events.push_back(Event { number, at_ms, ..event });
     if number > EVENTS_KEPT { forget(apply, number - EVENTS_KEPT) } else { Ok(()) }
 }
 
@@ -64,12 +63,27 @@ pub(crate) fn note_node(apply: &mut Apply<'_>, worker: u64, kind: &str, text: St
     if apply.has(format::CLUSTER_EVENTS) { note(apply, event) } else { Ok(()) }
 }
 
-/// Deletes all but the newest events of each job that got new ones. Call it at the end of each entry.
+/// Writes the events of an entry at its end, and keeps only the newest of each job. No command reads events.
 ///
 /// The rows are then the same as if this were done after each event, as members of earlier versions do.
-pub(crate) fn trim(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    for job in std::mem::take(&mut apply.jobs_with_new_events) {
-        let numbers = numbers_of_job(&apply.rows, Table::JobEvents, &job)?;
+pub(crate) fn write_new(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    let events = std::mem::take(&mut apply.new_events);
+    let mut unwritten = BTreeMap::<&str, usize>::new();
+    for event in events.iter().filter(|event| !event.job.is_empty()) {
+        *unwritten.entry(&event.job).or_default() += 1;
+    }
+    for event in &events {
+        if let Some(later) = unwritten.get_mut(&*event.job) {
+            *later -= 1;
+            if *later >= JOB_EVENTS_KEPT {
+                continue;
+            }
+            apply.rows.put(Table::JobEvents, &job_key(&event.job, event.number), &[])?;
+        }
+        apply.rows.put(Table::Events, &number_key(event.number), &event.encode_to_vec())?;
+    }
+    for job in unwritten.into_keys() {
+        let numbers = numbers_of_job(&apply.rows, Table::JobEvents, job)?;
         numbers[..numbers.len().saturating_sub(JOB_EVENTS_KEPT)].iter().try_for_each(|old| forget(apply, *old))?;
     }
     Ok(())

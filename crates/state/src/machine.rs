@@ -5,8 +5,7 @@
 //! database is as of the last one and the log is replayed from there. Applied index and term, sessions, membership and
 //! every other row change in the same transaction, so what is replayed is exactly what is missing.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
 use bytes::Bytes;
@@ -14,7 +13,7 @@ use cairn_model::consensus::StateMachine;
 use cairn_model::entry::{Body, Entry, Outcome, Step};
 use cairn_model::error::{Context, Fault};
 use cairn_model::ids::{Address, Index, NodeId, Term};
-use cairn_model::io::{Disk, Wanted};
+use cairn_model::io::Disk;
 use cairn_model::limits::{ANSWERS_BYTES_MAX, CHECKPOINT_BYTES_MAX, CHECKPOINT_ENTRIES_MAX, READ_BYTES_MAX};
 use cairn_model::proto::v1;
 use cairn_model::time::ClusterTime;
@@ -34,7 +33,9 @@ use crate::feed::{Change, Feed};
 use crate::kv::KeyIndex;
 use crate::meter::Meter;
 use crate::progress::Position;
-use crate::table::{self, Layers, Rows, Table, View, full_digest};
+pub use crate::reader::StateReader;
+use crate::scan::{Scanned, scan};
+use crate::table::{self, Layers, Rows, Table, View};
 use crate::{command, event, executor, format, member};
 
 /// A larger batch is worth a commit of its own, and bypasses the write buffer.
@@ -55,8 +56,8 @@ pub(crate) struct Apply<'txn> {
     pub(crate) budget: Budget,
     /// What the batch has changed, for the [`Feed`].
     pub(crate) changes: Vec<Change>,
-    /// See [`event::trim`].
-    pub(crate) jobs_with_new_events: BTreeSet<String>,
+    /// The current entry's events, for [`event::write_new`].
+    pub(crate) new_events: VecDeque<v1::Event>,
     pub(crate) found: Found,
     /// Whether the batch has met a broken invariant that was not marked before.
     pub(crate) has_met_damage: bool,
@@ -98,8 +99,8 @@ pub struct State {
 
 /// The state as of the last applied batch.
 #[derive(Clone)]
-struct Store {
-    latest: Arc<(v1::Head, View)>,
+pub(crate) struct Store {
+    pub(crate) latest: Arc<(v1::Head, View)>,
 }
 
 impl Store {
@@ -131,20 +132,7 @@ impl Store {
     }
 }
 
-/// Computes the digest of all rows and builds the key index, in one pass. The index fails separately, because a wrong digest
-/// is the better explanation.
-fn scan(rows: &Layers, head: &v1::Head) -> Result<(u64, Result<KeyIndex, Fault>), Fault> {
-    let mut index = KeyIndex::compacted_upto(head.compacted);
-    let mut loaded = Ok(());
-    let digest = table::digest_visiting(rows, |table, key, row| {
-        if table == Table::Versions && loaded.is_ok() {
-            loaded = index.load_row(key, row);
-        }
-    })?;
-    Ok((digest, loaded.map(|()| index)))
-}
-
-type Current = Arc<Mutex<Store>>;
+pub(crate) type Current = Arc<Mutex<Store>>;
 
 impl State {
     /// Calls [`Self::open_upto`] with the newest format that this version supports.
@@ -175,7 +163,7 @@ impl State {
         let head = Self::load(&*disk, &name, &db, newest)?;
         disk.sync_dir().context(what)?;
         let layers = Layers::of(&Arc::new(db))?;
-        let (digest, index) = scan(&layers, &head)?;
+        let Scanned { digest, index } = scan(&*disk, &layers, head.compacted)?;
         // Page checksums miss a row that was corrupted at run time and then rewritten with its page.
         if digest != head.rows_digest {
             sometimes!("the rows of a state were not those that its digest counts");
@@ -452,7 +440,7 @@ impl State {
         let (index, auth) = (self.store.view().index.clone(), self.store.view().auth().clone());
         let (head, newest) = (self.head.clone(), self.newest);
         let budget = Budget::of(self.entry_reads);
-        let (changes, jobs_with_new_events) = Default::default();
+        let (changes, new_events) = Default::default();
         let executors = &*self.executors;
         let mut apply = Apply {
             rows,
@@ -463,7 +451,7 @@ impl State {
             executors,
             budget,
             changes,
-            jobs_with_new_events,
+            new_events,
             found: Found::default(),
             has_met_damage: false,
         };
@@ -480,7 +468,7 @@ impl State {
             }
             apply.budget = Budget::of(self.entry_reads);
             let replies = self.apply_entry(&mut apply, entry, &mut bytes)?;
-            event::trim(&mut apply)?;
+            event::write_new(&mut apply)?;
             apply.head.applied_index = entry.index.0;
             apply.head.applied_term = entry.term.0;
             apply.head.rows_digest = apply.rows.digest();
@@ -591,95 +579,6 @@ pub fn head_digest(head: &v1::Head) -> u64 {
 /// A head without the keys that sign tokens.
 pub fn without_keys(head: v1::Head) -> v1::Head {
     v1::Head { auth_key: Bytes::new(), credential_key: Bytes::new(), ..head }
-}
-
-/// Reads the state as of its last applied batch.
-#[derive(Clone)]
-pub struct StateReader {
-    current: Current,
-    feed: Arc<Feed>,
-    executors: Arc<Registry>,
-    digests: Arc<Digests>,
-    meter: Arc<OnceLock<Arc<dyn Meter>>>,
-}
-
-// The released type has these, and a meter affects no state.
-impl std::panic::UnwindSafe for StateReader {}
-impl std::panic::RefUnwindSafe for StateReader {}
-
-impl StateReader {
-    /// Has all further commands measured. A state keeps its first meter.
-    #[doc(hidden)]
-    pub fn set_meter(&self, meter: Arc<dyn Meter>) {
-        self.meter.get_or_init(|| meter);
-    }
-
-    /// The digests of the last applied entries.
-    pub fn digests(&self) -> &Digests {
-        &self.digests
-    }
-
-    /// The command executors that are registered on this member, enabled or not.
-    pub fn executors(&self) -> &Arc<Registry> {
-        &self.executors
-    }
-
-    /// The in-memory record of the tasks, workers and members that applied entries have changed.
-    pub fn feed(&self) -> &Arc<Feed> {
-        &self.feed
-    }
-
-    /// Opens a consistent, immutable view of the state. Hold it briefly: it keeps old pages alive.
-    ///
-    /// # Errors
-    /// The database failed.
-    pub fn view(&self) -> Result<(v1::Head, View), Fault> {
-        self.view_while(Wanted::default())
-    }
-
-    /// Returns the current view without copying its head.
-    pub fn shared_view(&self) -> Result<Arc<(v1::Head, View)>, Fault> {
-        Ok(self.latest())
-    }
-
-    /// Opens a view whose reads fail once the caller has cancelled.
-    ///
-    /// # Errors
-    /// The database failed.
-    pub fn view_while(&self, wanted: Wanted) -> Result<(v1::Head, View), Fault> {
-        let (head, view) = &*self.latest();
-        Ok((head.clone(), view.shown_while(wanted)))
-    }
-
-    fn latest(&self) -> Arc<(v1::Head, View)> {
-        self.current.lock().expect("no code panics while it holds the database").latest.clone()
-    }
-
-    /// The users and permissions.
-    pub fn auth(&self) -> Arc<Auth> {
-        self.latest().1.auth().clone()
-    }
-
-    /// The size of the keys and their history, in bytes.
-    pub fn keys_bytes(&self) -> u64 {
-        self.latest().1.index().read().expect("no code panics while it holds the index").bytes()
-    }
-
-    /// The part of [`Self::keys_bytes`] that is history.
-    pub fn superseded(&self) -> cairn_model::history::Superseded {
-        self.latest().1.index().read().expect("no code panics while it holds the index").superseded()
-    }
-
-    /// Recomputes the state's digest from every row. It equals [`State::digest`] unless rows were changed outside
-    /// apply.
-    ///
-    /// # Errors
-    /// The database failed.
-    pub fn full_digest(&self) -> Result<u64, Fault> {
-        let (mut head, rows) = self.view()?;
-        head.rows_digest = full_digest(&rows)?;
-        Ok(head_digest(&head))
-    }
 }
 
 impl StateMachine for State {

@@ -193,14 +193,14 @@ fn keys(spec: &JobSpec, place: u32, address: Option<&Address>, has_others: bool)
 }
 
 /// Writes the keys of a place, and returns whether it has an address. `others` counts the other published places.
-pub(crate) fn sync(
+pub(crate) fn sync<'a>(
     apply: &mut Apply<'_>,
     (job, spec): (&Job, &JobSpec),
     place: u32,
-    tasks: &[Task],
+    tasks: impl Iterator<Item = &'a Task>,
     others: u64,
 ) -> Result<bool, Fault> {
-    let address = best(&apply.head, job, tasks.iter()).map(|task| address(&apply.rows, task)).transpose()?.flatten();
+    let address = best(&apply.head, job, tasks).map(|task| address(&apply.rows, task)).transpose()?.flatten();
     kv::set_keys(apply, &keys(spec, place, address.as_ref(), others > 0))?;
     Ok(address.is_some())
 }

@@ -194,6 +194,18 @@ impl Disk for DataDir {
         fs::read(self.path(NOTE)).ok().and_then(|note| note.try_into().ok()).unwrap_or_default()
     }
 
+    fn read_during(&self, read: &mut (dyn FnMut() + Send), work: &mut dyn FnMut()) {
+        let has_read = std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, &mut *read);
+            work();
+            thread.is_ok()
+        });
+        // Tasks may have exhausted the thread limit.
+        if !has_read {
+            read();
+        }
+    }
+
     fn describe(&self) -> String {
         self.label.clone()
     }

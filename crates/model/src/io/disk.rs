@@ -69,4 +69,10 @@ pub trait Disk: Send + Sync + 'static {
     fn note(&self) -> [u8; 16] {
         [0; 16]
     }
+
+    /// Runs `read`, which reads from this disk, and `work`, which does not depend on it. They may run at the same time.
+    fn read_during(&self, read: &mut (dyn FnMut() + Send), work: &mut dyn FnMut()) {
+        work();
+        read();
+    }
 }

@@ -74,6 +74,41 @@ impl Version {
     }
 }
 
+/// What the index needs of a row of `Versions`.
+pub(crate) struct Stored {
+    pub(crate) key: Vec<u8>,
+    lease: LeaseId,
+    version: Version,
+}
+
+/// Fields of a [`KeyValue`]. Decoding skips the value instead of copying it.
+#[derive(Message)]
+struct WithoutValue {
+    #[prost(bytes = "vec", tag = "1")]
+    key: Vec<u8>,
+    #[prost(int64, tag = "2")]
+    create_revision: i64,
+    #[prost(int64, tag = "4")]
+    version: i64,
+    #[prost(int64, tag = "6")]
+    lease: i64,
+}
+
+impl Stored {
+    pub(crate) fn decode(key: &[u8], row: &[u8]) -> Result<Self, Fault> {
+        let at = Position::of(key)?;
+        let what = || format!("decode the version at {at:?}");
+        let found = WithoutValue::decode(row).context(what)?;
+        let version = Version {
+            at,
+            created: found.create_revision.try_into().context(what)?,
+            count: found.version.try_into().context(what)?,
+            bytes: row.len().try_into().context(what)?,
+        };
+        Ok(Self { key: found.key, lease: LeaseId(found.lease), version })
+    }
+}
+
 /// Identifies the unread remainder of a paginated range.
 #[derive(PartialEq, Eq)]
 pub(super) struct Rest {
@@ -143,7 +178,10 @@ impl KeyIndex {
     /// The database failed, or a row cannot be decoded.
     pub fn load(rows: &impl Read, compacted: u64) -> Result<Self, Fault> {
         let mut index = Self::compacted_upto(compacted);
-        rows.scan(Table::Versions, ALL, &mut |key, row| index.load_row(key, row).map(ControlFlow::Continue))?;
+        rows.scan(Table::Versions, ALL, &mut |key, row| {
+            index.add_stored(&Stored::decode(key, row)?);
+            Ok(ControlFlow::Continue(()))
+        })?;
         Ok(index)
     }
 
@@ -152,14 +190,10 @@ impl KeyIndex {
         Self { swept: revision, ..Self::default() }
     }
 
-    /// Adds the next row of `Versions`.
-    pub(crate) fn load_row(&mut self, key: &[u8], row: &[u8]) -> Result<(), Fault> {
-        let (at, len) = (Position::of(key)?, row.len());
-        let row = KeyValue::decode(row).context(|| format!("decode the version at {at:?}"))?;
-        u64::try_from(row.create_revision.min(row.version)).context(|| format!("read the version at {at:?}"))?;
-        self.add(&row.key, LeaseId(row.lease), |_| Version::of(at, &row, len));
-        self.note_written(len);
-        Ok(())
+    /// Adds the next version of its key.
+    pub(crate) fn add_stored(&mut self, stored: &Stored) {
+        self.add(&stored.key, stored.lease, |_| stored.version);
+        self.note_written(stored.version.bytes as usize);
     }
 
     /// The revision up to which superseded versions may be gone.

@@ -53,7 +53,7 @@ pub(crate) use self::rollout::{
 use crate::damage::Subject;
 use crate::event::job_prefix;
 use crate::machine::Apply;
-use crate::table::{key_number, number_key};
+use crate::table::number_key;
 use crate::{calendar, event, format, job, network, publish, room, table, task, vm};
 
 /// Whether an instance has a volume, with which it stays.
@@ -82,13 +82,13 @@ pub fn predecessor(rows: &impl Read, task: &Task) -> Result<Option<Task>, Fault>
         let is_silent = other.instance.as_ref().is_some_and(|other| other.silent);
         let is_retired = other.instance.as_ref().is_some_and(|other| other.retired_ms > 0);
         let must_wait = (is_single(task) || instance.reserved_on > 0 && is_retired) && !is_silent;
-        other.id != task.id && task::current(other).is_some() && (must_wait || is_single(other))
+        task::current(other).is_some() && (must_wait || is_single(other))
     };
-    Ok(in_place(rows, &task.job, instance.place)?.into_iter().find(blocks))
+    Ok(Listed::of_place(rows, &task.job, instance.place)?.tasks_besides(rows, Some(task))?.into_iter().find(blocks))
 }
 
 pub(crate) fn in_place(rows: &impl Read, job: &str, place: u32) -> Result<Vec<Task>, Fault> {
-    within(rows, job, &place_prefix(job, place))
+    Listed::of_place(rows, job, place)?.tasks_besides(rows, None)
 }
 
 fn place_prefix(job: &str, place: u32) -> Vec<u8> {
@@ -99,21 +99,42 @@ pub(crate) fn key(job: &str, place: u32, id: u64) -> Vec<u8> {
     [&place_prefix(job, place)[..], &number_key(id)].concat()
 }
 
-fn within(rows: &impl Read, job: &str, prefix: &[u8]) -> Result<Vec<Task>, Fault> {
-    let (mut ids, len) = (Vec::new(), key(job, 0, 0).len());
-    rows.scan(Table::Instances, table::prefix_range(prefix), &mut |key, _| {
-        // A shorter key marks a place as published.
-        if key.len() == len {
-            ids.push(TaskId(key_number(&key[len - 8..])?));
-        }
-        Ok(std::ops::ControlFlow::Continue(()))
-    })?;
-    // Tasks are large, and a growing vector would copy them several times.
-    let mut tasks = Vec::with_capacity(ids.len());
-    for id in ids {
-        tasks.extend(task::find(rows, id)?);
+/// Rows of [`Table::Instances`].
+#[derive(Default)]
+struct Listed {
+    ids: Vec<u64>,
+    /// A place has a published address, which is marked by a key without a task id.
+    is_published: bool,
+}
+
+impl Listed {
+    fn of_place(rows: &impl Read, job: &str, place: u32) -> Result<Self, Fault> {
+        Self::read(rows, job, &place_prefix(job, place))
     }
-    Ok(tasks)
+
+    fn read(rows: &impl Read, job: &str, prefix: &[u8]) -> Result<Self, Fault> {
+        let mut listed = Self::default();
+        rows.scan(Table::Instances, table::prefix_range(prefix), &mut |key, _| {
+            match key[job.len() + 1..].as_chunks() {
+                ([_place, id], []) => listed.ids.push(u64::from_be_bytes(*id)),
+                ([_place], []) => listed.is_published = true,
+                _ => {}
+            }
+            Ok(std::ops::ControlFlow::Continue(()))
+        })?;
+        Ok(listed)
+    }
+
+    /// Reads the tasks, except one that the caller has.
+    fn tasks_besides(&self, rows: &impl Read, known: Option<&Task>) -> Result<Vec<Task>, Fault> {
+        let ids = self.ids.iter().filter(|id| known.is_none_or(|task| task.id != **id));
+        // Tasks are large, and a growing vector would copy them several times.
+        let mut tasks = Vec::with_capacity(ids.clone().count());
+        for id in ids {
+            tasks.extend(task::find(rows, TaskId(*id))?);
+        }
+        Ok(tasks)
+    }
 }
 
 /// A job's instances, ordered by place, including the ended ones that are kept.
@@ -121,7 +142,7 @@ fn within(rows: &impl Read, job: &str, prefix: &[u8]) -> Result<Vec<Task>, Fault
 /// # Errors
 /// The database failed.
 pub fn instances(rows: &impl Read, job: &str) -> Result<Vec<Task>, Fault> {
-    within(rows, job, &job_prefix(job))
+    Listed::read(rows, job, &job_prefix(job))?.tasks_besides(rows, None)
 }
 
 /// Like [`instances`], without their commands, variables, templates and packages, which may be large.
@@ -184,10 +205,9 @@ pub(crate) fn suspend(apply: &mut Apply<'_>, task: &Task, suspends: bool) -> Res
 pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     let Some(instance) = &task.instance else { return Ok(()) };
     network::containers::on_changed(apply, task)?;
-    let row = key(&task.job, instance.place, task.id);
-    // A write would copy the row's page.
-    if apply.rows.get(Table::Instances, &row)?.is_none() {
-        apply.rows.put(Table::Instances, &row, &[])?;
+    let listed = Listed::of_place(&apply.rows, &task.job, instance.place)?;
+    if !listed.ids.contains(&task.id) {
+        apply.rows.put(Table::Instances, &key(&task.job, instance.place, task.id), &[])?;
     }
     let Some(mut job) = job::find(&apply.rows, &task.job)? else {
         apply.found.report(task, "it has an instance, and no row");
@@ -208,7 +228,7 @@ pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
         rollout.progress_ms = apply.head.cluster_time_ms;
     }
     let spec = job::spec(&apply.rows, &job)?;
-    sync(apply, &mut job, &spec, instance.place)?;
+    sync(apply, &mut job, &spec, instance.place, &listed, Some(task))?;
     job::write(apply, &job)?;
     if !task::is_ended(task) {
         return Ok(());
@@ -222,12 +242,20 @@ pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
     job::remove_if_over(apply, &job)
 }
 
-fn sync(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, place: u32) -> Result<(), Fault> {
-    let there = in_place(&apply.rows, &job.name, place)?;
-    let was = published(&apply.rows, &job.name, place)?;
+/// Republishes a place. `written` is one of its tasks, which need not be read again.
+fn sync(
+    apply: &mut Apply<'_>,
+    job: &mut Job,
+    spec: &JobSpec,
+    place: u32,
+    listed: &Listed,
+    written: Option<&Task>,
+) -> Result<(), Fault> {
+    let there = listed.tasks_besides(&apply.rows, written)?;
+    let was = listed.is_published;
     let mut others = job.published;
     apply.found.subtract(&mut others, was.into(), Subject::Job(job.name.clone()));
-    let is = publish::sync(apply, (job, spec), place, &there, others)?;
+    let is = publish::sync(apply, (job, spec), place, there.iter().chain(written), others)?;
     if was != is {
         if apply.has(format::RELEASES) {
             job.published_ms = apply.head.cluster_time_ms;
@@ -240,11 +268,6 @@ fn sync(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, place: u32) -> Res
     }
     job.published = others + u64::from(is);
     Ok(())
-}
-
-/// Whether a place has a published address, which is marked by a key without a task id.
-fn published(rows: &impl Read, job: &str, place: u32) -> Result<bool, Fault> {
-    Ok(rows.get(Table::Instances, &place_prefix(job, place))?.is_some())
 }
 
 fn forget(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
@@ -267,7 +290,8 @@ pub(crate) fn on_put(apply: &mut Apply<'_>, job: &mut Job, before: &JobSpec, spe
     let places: BTreeSet<u32> = there.iter().filter_map(|task| Some(task.instance.as_ref()?.place)).collect();
     for place in places {
         publish::remove(apply, before, spec, place)?;
-        sync(apply, job, spec, place)?;
+        let listed = Listed::of_place(&apply.rows, &job.name, place)?;
+        sync(apply, job, spec, place, &listed, None)?;
     }
     job.changes += 1;
     Ok(())

@@ -118,16 +118,15 @@ pub fn row_digest(table: Table, key: &[u8], value: &[u8]) -> u64 {
 /// # Errors
 /// The database failed.
 pub fn full_digest(rows: &impl Read) -> Result<u64, Fault> {
-    digest_visiting(rows, |_, _, _| {})
+    digest_of(rows, EVERY_TABLE)
 }
 
-/// Computes [`full_digest`], and passes each row to `visit`.
-pub(crate) fn digest_visiting(rows: &impl Read, mut visit: impl FnMut(Table, &[u8], &[u8])) -> Result<u64, Fault> {
+/// The part of the digest that these tables make.
+pub(crate) fn digest_of(rows: &impl Read, tables: impl IntoIterator<Item = Table>) -> Result<u64, Fault> {
     let mut sum = 0u64;
-    for table in EVERY_TABLE {
+    for table in tables {
         rows.scan(table, (Bound::Unbounded, Bound::Unbounded), &mut |key, value| {
             sum = sum.wrapping_add(row_digest(table, key, value));
-            visit(table, key, value);
             Ok(ControlFlow::Continue(()))
         })?;
     }
