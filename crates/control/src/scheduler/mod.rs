@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `fit` | why a worker cannot take a task |
 //! | `rank` | the score of a worker for a task, and the tasks of other jobs that it depends on |
+//! | `spread` | how many instances of a service each worker and zone has |
 //! | `victims` | which attempts must end so that a task fits |
 //! | `scene` | these decisions by a scan of all workers, for questions and for updates of services |
 //! | `explain` | the answers to `task why` and to the plan of a job's steps |
@@ -21,6 +22,7 @@ mod fit;
 mod leader;
 mod rank;
 mod scene;
+mod spread;
 mod victims;
 
 use std::collections::BTreeMap;

@@ -14,6 +14,7 @@ use cairn_state::scheduling::{Near, expected_on, held_on};
 use cairn_state::{job, namespace, scheduling, service, task};
 
 use super::fit::{Obstacle, obstacle};
+use super::spread::{Counts, Places};
 
 /// How good a worker is for a task. The fields count in this order, and lower is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,10 +99,8 @@ pub(super) struct Neighbours(BTreeMap<String, JobTasks>);
 struct JobTasks {
     /// By task: its worker, and whether it has an attempt there or only a hold.
     located: BTreeMap<u64, (u64, bool)>,
-    /// The worker of each place's newest instance. Those that are about to end do not repel their successors.
-    places: BTreeMap<u32, u64>,
-    /// Further instances, whose places are not known.
-    others: Vec<u64>,
+    /// Instances that are about to end do not repel their successors.
+    places: Places,
 }
 
 /// The place of an instance that is meant to stay.
@@ -121,13 +120,20 @@ fn job_of(task: &Task, rule: &Affinity) -> String {
 impl JobTasks {
     fn add(&mut self, task: &Task, worker: u64, is_assigned: bool) {
         self.located.insert(task.id, (worker, is_assigned));
-        self.places.extend(staying_place(task).map(|place| (place, worker)));
+        self.set_place(task, Some(worker));
+    }
+
+    fn set_place(&mut self, task: &Task, worker: Option<u64>) {
+        if let Some(place) = staying_place(task) {
+            self.places.set(place, worker);
+        }
     }
 }
 
 impl Neighbours {
     pub(super) fn of_crowds(crowds: super::Crowds) -> Self {
-        Self(crowds.into_iter().map(|(job, others)| (job, JobTasks { others, ..JobTasks::default() })).collect())
+        let tasks = |workers| JobTasks { places: Places::unnumbered(workers), ..JobTasks::default() };
+        Self(crowds.into_iter().map(|(job, workers)| (job, tasks(workers))).collect())
     }
 
     /// Reads the jobs that a task's score depends on, and its own, unless they were read before.
@@ -142,7 +148,7 @@ impl Neighbours {
                 match (task::current(&task), held_on(&task)) {
                     (Some(_), _) if is_replaceable(&task) => {}
                     (Some(attempt), _) => job.add(&task, attempt.worker, true),
-                    (None, 0) => drop(staying_place(&task).map(|place| job.places.remove(&place))),
+                    (None, 0) => job.set_place(&task, None),
                     (None, worker) => job.add(&task, worker, false),
                 }
             }
@@ -185,10 +191,8 @@ impl Neighbours {
 pub(super) struct Ranker<'a> {
     pub(super) task: &'a Task,
     now: ClusterTime,
-    /// Instances by the value of the label `spread`, which is empty for workers that lack it.
-    zones: BTreeMap<String, u32>,
-    /// The worker of each instance, sorted.
-    crowd: Vec<u64>,
+    /// The other instances of the task's service.
+    siblings: Counts,
     rules: Vec<Near<'a>>,
     /// The tasks that a required affinity depends on. Their end would take the claimant's place away.
     pub(super) spared: BTreeSet<u64>,
@@ -206,16 +210,10 @@ impl<'a> Ranker<'a> {
         neighbours: &Neighbours,
         worker: impl Fn(u64) -> Option<&'w Worker>,
     ) -> Self {
-        let mut crowd = Vec::new();
-        if let Some((instance, job)) = task.instance.as_ref().zip(neighbours.0.get(&task.job)) {
-            let places = job.places.iter().filter(|(place, _)| **place != instance.place);
-            crowd.extend(places.map(|(_, worker)| worker).chain(&job.others));
-            crowd.sort_unstable();
-        }
-        let (spread, mut zones) = (spread_label(task), BTreeMap::<&str, u32>::new());
-        for row in crowd.iter().filter(|_| !spread.is_empty()).filter_map(|id| worker(*id)) {
-            *zones.entry(label(row, spread).unwrap_or_default()).or_default() += 1;
-        }
+        let siblings = match (&task.instance, neighbours.0.get(&task.job)) {
+            (Some(instance), Some(job)) => job.places.besides(instance.place, &instance.spread, &worker),
+            _ => Counts::default(),
+        };
         let near = |rule: &'a Affinity| {
             let job = job_of(task, rule);
             let located = neighbours.0.get(&job).into_iter().flat_map(|job| &job.located);
@@ -224,8 +222,7 @@ impl<'a> Ranker<'a> {
             (job != task.job || !near.workers.is_empty() || rule.is_anti).then_some(near)
         };
         let rules = scheduling::of(task).affinities.iter().filter_map(near).collect();
-        let zones = zones.into_iter().map(|(zone, count)| (zone.into(), count)).collect();
-        Self { task, now, zones, crowd, rules, spared: neighbours.required_by(task).collect() }
+        Self { task, now, siblings, rules, spared: neighbours.required_by(task).collect() }
     }
 
     /// Why a worker cannot take the task.
@@ -276,8 +273,7 @@ impl<'a> Ranker<'a> {
 
     pub(super) fn standing(&self, worker: &Worker) -> Standing {
         let packs = matches!(scheduling::of(self.task).strategy(), Strategy::Pack | Strategy::Cheapest);
-        let upto = |id: u64| self.crowd.partition_point(|other| *other < id) as u32;
-        let on_worker = if packs { 0 } else { upto(worker.id + 1) - upto(worker.id) };
+        let on_worker = if packs { 0 } else { self.siblings.on_worker(worker.id) };
         Standing { on_worker, ..self.standing_if(worker, |near| near.is_satisfied(worker)) }
     }
 
@@ -285,8 +281,7 @@ impl<'a> Ranker<'a> {
         let preferences = scheduling::of(self.task).preferences.iter();
         let preferred = preferences.filter(|it| it.condition.as_ref().is_some_and(|rule| rule.matches(worker)));
         let near = self.rules.iter().filter(|near| is_satisfied(near)).map(|near| near.rule.weight.cast_signed());
-        let zone = || self.zones.get(label(worker, spread_label(self.task)).unwrap_or_default());
-        let in_zone = if self.zones.is_empty() { 0 } else { zone().copied().unwrap_or(0) };
+        let in_zone = self.siblings.in_zone_of(worker, spread_label(self.task));
         Standing { in_zone, penalty: -preferred.map(|it| it.weight).chain(near).sum::<i32>(), on_worker: 0 }
     }
 

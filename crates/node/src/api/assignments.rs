@@ -89,7 +89,7 @@ impl v1::work_server::Work for WorkService {
             heard: now,
             _entered: entered,
         };
-        let parts = stream::try_unfold(watching, |mut watching| async move {
+        let parts = stream::try_unfold(Box::new(watching), |mut watching| async move {
             while watching.parts.is_empty() {
                 if !watching.go_on().await? {
                     return Ok(None);

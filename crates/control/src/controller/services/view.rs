@@ -180,8 +180,9 @@ impl<'a> ServiceView<'a> {
     pub(super) fn read(cluster: &'a Cluster<'a>, job: &'a Job, spec: &'a JobSpec) -> Result<Self, Fault> {
         let version = |number| job::version(cluster.rows, &job.name, number);
         let mut alike = BTreeMap::from([(job.version, true)]);
-        let mut instances = Vec::new();
-        for task in service::instances(cluster.rows, &job.name)?.into_iter().filter(|task| !task::is_ended(task)) {
+        let tasks = service::instances(cluster.rows, &job.name)?;
+        let mut instances = Vec::with_capacity(tasks.len());
+        for task in tasks.into_iter().filter(|task| !task::is_ended(task)) {
             let Some(instance) = task.instance.clone() else { continue };
             let is_newest = match alike.get(&instance.version) {
                 Some(is_alike) => *is_alike,
