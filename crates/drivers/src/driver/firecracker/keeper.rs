@@ -9,7 +9,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::chown;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 
 use cairn_model::rules::vm::FIRECRACKER;
 use cairn_sys::terminal::stderr::tell;
@@ -44,13 +44,12 @@ pub(super) fn run(attempt: &Attempt, settings: &Settings) -> Result<i32, String>
     }
     create_parent(&vm.volumes).map_err(failed)?;
     let (lock, _) = volume::open(attempt, vm, settings, |_| vm.shape(FIRECRACKER.into(), kvm::processor()))?;
-    let share = || {
-        let Some(user) = &other_user else { return Ok(()) };
+    files::write_seed(vm).map_err(failed)?;
+    if let Some(user) = &other_user {
         let shared = volume::share(&vm.volume_dir(), user);
         let shared = shared.and_then(|()| chown(attempt.dir.join(WORK), Some(user.uid.as_raw()), None));
-        shared.map_err(|error| format!("run as {}: {error}; the node must run as root", user.name))
-    };
-    share()?;
+        shared.map_err(|error| format!("run as {}: {error}; the node must run as root", user.name))?;
+    }
     let kernel = match &settings.kernel {
         Some(path) => File::open(path).and_then(inherit).map_err(|error| format!("{}: {error}", path.display()))?,
         None => vm.kernel.clone().unwrap_or_default().into(),
@@ -60,23 +59,20 @@ pub(super) fn run(attempt: &Attempt, settings: &Settings) -> Result<i32, String>
     let unrun = |error: io::Error| format!("run Firecracker: {error}");
     let mut command = child::program(attempt, None);
     command.process_group(getpgrp().as_raw()).env(VOLUME, volume).stdin(open_console(attempt).map_err(unrun)?);
-    // Firecracker opens the seed and the tap only when the shim tells it to, so it starts while they are made.
-    let mut first = command.spawn().map_err(unrun)?;
-    let user = other_user.as_ref().map_or(Uid::effective(), |user| user.uid);
-    let create_tap = |it| tap::create(it, user).map_err(|error| format!("create the VM's tap: {error}"));
-    let made = files::write_seed(vm).map_err(failed).and_then(|()| share());
-    // A child that is still starting would empty the file in which this process reports its error.
-    made.and_then(|()| vm.interface.iter().try_for_each(create_tap))
-        .inspect_err(|_| drop(first.kill().and_then(|()| first.wait())))?;
-    let status = keep(attempt, command, first, &kernel).map_err(unrun);
+    if let Some(interface) = &vm.interface {
+        let user = other_user.map_or(Uid::effective(), |user| user.uid);
+        tap::create(interface, user).map_err(|error| format!("create the VM's tap: {error}"))?;
+    }
+    let status = keep(attempt, command, &kernel).map_err(unrun);
     // After a failure or a kill, the worker deletes it.
     let _ = vm.interface.as_ref().map(tap::delete);
     status
 }
 
-fn keep(attempt: &Attempt, mut command: Command, mut child: Child, kernel: &Path) -> io::Result<i32> {
+fn keep(attempt: &Attempt, mut command: Command, kernel: &Path) -> io::Result<i32> {
     let mut shim = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     loop {
+        let mut child = command.spawn()?;
         shim.write_all(format!("{}\n", kernel.display()).as_bytes())?;
         let process = pidfd_open(Pid::from_child(&child), PidfdFlags::empty())?;
         let mut events = [shim.as_fd(), process.as_fd()].map(|it| PollFd::new(it, PollFlags::POLLIN));
@@ -92,7 +88,6 @@ fn keep(attempt: &Attempt, mut command: Command, mut child: Child, kernel: &Path
             return Ok(0);
         }
         optional(fs::remove_file(attempt.dir.join(WORK).join(SOCKET)))?;
-        child = command.spawn()?;
     }
 }
 
