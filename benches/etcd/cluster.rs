@@ -51,7 +51,7 @@ pub struct Cluster {
 
 /// Starts a Cairn member. Without `join`, it bootstraps the cluster.
 pub fn member(dir: &Path, listen: &str, join: Option<&str>, options: &[String]) -> Process {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_node"));
+    let mut command = super::program::cairn();
     command.args(["start", "--listen", listen, "--keys-quota", "8Gi", "--role", "server", "--data-dir"]).arg(dir);
     match join {
         None => command.arg("--bootstrap"),

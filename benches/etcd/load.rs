@@ -25,6 +25,7 @@ use super::cluster::Cluster;
 const KEYS: usize = 10_000;
 /// Bytes of each value.
 pub const VALUE_BYTES: usize = 256;
+const LARGE_VALUE_BYTES: usize = 1_000;
 /// The maximum number of connections, which the clients share.
 const CONNECTIONS: usize = 48;
 /// The number of writers in the watch workload.
@@ -109,19 +110,20 @@ fn value() -> Bytes {
 /// Preloads the keys, if the workload uses them.
 pub async fn prepare(cluster: &Cluster, kind: Kind) {
     if !matches!(kind, Kind::Watch | Kind::KeepAlive) {
-        fill(cluster, KEYS, key).await;
+        fill(cluster, KEYS, VALUE_BYTES, key).await;
     }
 }
 
 /// Writes `keys` keys in batched transactions.
-pub async fn fill(cluster: &Cluster, keys: usize, key: fn(usize) -> Bytes) {
+pub async fn fill(cluster: &Cluster, keys: usize, value_bytes: usize, key: fn(usize) -> Bytes) {
+    let value = Bytes::from(vec![b'x'; value_bytes]);
     let mut under_way = JoinSet::new();
     for first in (0..keys).step_by(BATCH) {
         if under_way.len() >= 16 {
             under_way.join_next().await.unwrap().unwrap();
         }
         let put = |number| {
-            let put = PutRequest { key: key(number), value: value(), ..PutRequest::default() };
+            let put = PutRequest { key: key(number), value: value.clone(), ..PutRequest::default() };
             RequestOp { request: Some(Request::RequestPut(put)) }
         };
         let success = (first..keys.min(first + BATCH)).map(put).collect();
@@ -278,8 +280,8 @@ async fn write_watched(channel: Channel, until: Instant, origin: Instant, tally:
 /// Measures the setup time and memory of many keys and watchers, and the recovery time of a killed member.
 pub async fn large(cluster: &mut Cluster, keys: usize, watchers: usize) {
     let began = Instant::now();
-    fill(cluster, keys, |number| format!("large/{number:08}").into()).await;
-    println!("{}: {keys} keys of {VALUE_BYTES} bytes in {:.1} s", cluster.name, began.elapsed().as_secs_f64());
+    fill(cluster, keys, LARGE_VALUE_BYTES, |number| format!("large/{number:08}").into()).await;
+    println!("{}: {keys} keys of {LARGE_VALUE_BYTES} bytes in {:.1} s", cluster.name, began.elapsed().as_secs_f64());
     let before = cluster.memory();
     println!("{}: memory of three members {} MiB", cluster.name, before >> 20);
     let began = Instant::now();
@@ -292,6 +294,8 @@ pub async fn large(cluster: &mut Cluster, keys: usize, watchers: usize) {
     let more = cluster.memory().saturating_sub(before) as f64 / watchers as f64;
     println!("{}: {watchers} watchers in {took:.2} s, {more:.0} bytes of memory for each", cluster.name);
     drop(streams);
-    let back = cluster.restart(2).await;
+    let mut times = [cluster.restart(2).await, cluster.restart(2).await, cluster.restart(2).await];
+    times.sort_unstable();
+    let back = times[1];
     println!("{}: a member that was killed answers again after {:.2} s", cluster.name, back.as_secs_f64());
 }

@@ -18,6 +18,7 @@ mod neighbours;
 mod own;
 #[path = "../../tests/foreign/peer.rs"]
 mod peer;
+mod program;
 
 use clap::Parser;
 use cluster::Cluster;

@@ -22,7 +22,7 @@ const LARGE_VALUES: usize = 800;
 pub async fn measure(cluster: &Cluster, keys: usize) {
     let (leader, _) = leader(cluster).await;
     let (mut kv, address) = (KvClient::new(cluster.channel(leader)), &cluster.endpoints[leader]);
-    load::fill(cluster, keys, |number| format!("small/{number:08}").into()).await;
+    load::fill(cluster, keys, load::VALUE_BYTES, |number| format!("small/{number:08}").into()).await;
     for number in 0..LARGE_VALUES {
         let put = PutRequest {
             key: format!("big/{number:03}").into(),

@@ -12,6 +12,8 @@ mod embedded;
 mod loads;
 #[path = "../../tests/foreign/peer.rs"]
 mod peer;
+#[path = "../etcd/program.rs"]
+mod program;
 #[allow(dead_code)] // the tests use the rest
 #[path = "../../tests/process/running.rs"]
 mod running;

@@ -10,6 +10,8 @@
 mod cluster;
 #[path = "../../tests/foreign/peer.rs"]
 mod peer;
+#[path = "../etcd/program.rs"]
+mod program;
 mod scale;
 mod short_tasks;
 mod workers;

@@ -37,7 +37,7 @@ fn task(command: &[&str]) -> TaskSpec {
 
 pub async fn measure(dir: &Path, count: usize, nomad: Option<&Path>) {
     let address = free(1);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_node"));
+    let mut command = super::program::cairn();
     let node = Process::start(
         command.args(["start", "--bootstrap", "--listen", &address[0], "--data-dir"]).arg(dir.join("cairn")),
     );
@@ -52,16 +52,32 @@ pub async fn measure(dir: &Path, count: usize, nomad: Option<&Path>) {
 
     let began = Instant::now();
     let submitted = join_all((0..count).map(|_| client.submit_task(task(&["/bin/true"])))).await;
-    for id in submitted.into_iter().map(|reply| reply.unwrap().id) {
-        let phase = async || client.get_task(By::Id(id)).await.unwrap().found.unwrap().phase();
-        until("a task succeeds", async || phase().await == TaskPhase::Succeeded).await;
-    }
-    let ours = began.elapsed().as_secs_f64();
-    println!("{count} short tasks: {ours:.2} s");
+    let ids: Vec<u64> = submitted.into_iter().map(|reply| reply.unwrap().id).collect();
+    until_success(&client, ids.iter().copied()).await;
+    let at_once = began.elapsed().as_secs_f64();
+    println!("{count} short tasks: {at_once:.2} s");
+
+    let began = Instant::now();
+    let mut submit = super::program::cairn();
+    submit.args(["task", "submit", "--endpoints", &address[0], "--cpu", "1m", "--memory", "10Mi", "--", "/bin/true"]);
+    (0..count).for_each(|_| assert!(submit.output().unwrap().status.success()));
+    until_success(&client, (ids.iter().max().unwrap() + 1..).take(count)).await;
+    let one_by_one = began.elapsed().as_secs_f64();
+    println!("{count} short tasks, each submitted by the command line: {one_by_one:.2} s");
     drop(node);
     if let Some(program) = nomad {
         let theirs = on_nomad(program, dir, count).await.as_secs_f64();
-        println!("{count} short tasks on Nomad: {theirs:.2} s, {:.1} times as long", theirs / ours);
+        let [at_once, one_by_one] = [at_once, one_by_one].map(|ours| theirs / ours);
+        println!(
+            "{count} short tasks as one job of Nomad: {theirs:.2} s, {at_once:.1} and {one_by_one:.1} times as long"
+        );
+    }
+}
+
+async fn until_success(client: &Client, ids: impl Iterator<Item = u64>) {
+    for id in ids {
+        let phase = async || client.get_task(By::Id(id)).await.unwrap().found.unwrap().phase();
+        until("a task succeeds", async || phase().await == TaskPhase::Succeeded).await;
     }
 }
 

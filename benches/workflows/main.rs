@@ -10,6 +10,9 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // benchmarks are the outside world
 
+#[path = "../etcd/program.rs"]
+mod program;
+
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -245,7 +248,7 @@ async fn main() {
     let (dir, Options { steps, seconds, .. }) = (tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), &options);
     let restate = Restate::start(&dir.path().join("restate")).await;
     let (address, ingress, data) = (free(), free(), dir.path().join("cairn"));
-    let mut command = Command::new(env!("CARGO_BIN_EXE_node"));
+    let mut command = program::cairn();
     command.args([
         "start",
         "--bootstrap",
