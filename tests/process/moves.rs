@@ -38,7 +38,7 @@ impl Site {
     }
 
     fn start_database(&self) {
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/shop/db.toml");
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/shop/db.toml");
         self.cairn(0, &["job", "run", file, "--var", &format!("user={}", user())]);
     }
 

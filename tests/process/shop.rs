@@ -1,4 +1,4 @@
-//! `examples/shop` with Debian's PostgreSQL and nginx, through updates, drains and a lost quorum.
+//! The jobs in `shop/`: processes of Debian's PostgreSQL and nginx, through updates, drains and a lost quorum.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,7 @@ impl Shop {
     }
 
     fn put(&self, status: i32, job: &str, vars: &[&str]) -> String {
-        let file = format!("{}/examples/shop/{job}.toml", env!("CARGO_MANIFEST_DIR"));
+        let file = format!("{}/tests/process/shop/{job}.toml", env!("CARGO_MANIFEST_DIR"));
         let user = (job != "web" && !nix::unistd::Uid::effective().is_root()).then_some("user=");
         let vars = vars.iter().copied().chain(user).flat_map(|var| ["--var", var]);
         self.cairn(status, &["job", "run", &file].into_iter().chain(vars).collect::<Vec<_>>())
