@@ -10,7 +10,7 @@ use cairn_sdk::client::Client;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::worker::{id_of, optional_id};
+use super::worker;
 use crate::units::bytes_text;
 use crate::{Connection, Failure, Output, output};
 
@@ -36,26 +36,26 @@ pub enum Cluster {
     ///
     /// Learners that joined without --standby are promoted automatically.
     Promote {
-        /// Name or id of the member, as `status` shows it
+        /// Id, name or host of the member, as `status` shows it
         id: WorkerName,
     },
     /// Remove a member or a worker permanently; its node exits
     ///
     /// Volumes on it are not deleted, but their VMs cannot start. Move them first: cairn worker drain ID --move-volumes
     Remove {
-        /// Name or id of the member or worker, as `status` shows it
+        /// Id, name or host of the member or worker, as `status` shows it
         id: WorkerName,
     },
     /// Transfer leadership to another voter
     TransferLeader {
-        /// Name or id of the new leader [default: the voter with the most up-to-date log]
+        /// Id, name or host of the new leader [default: the voter with the most up-to-date log]
         id: Option<WorkerName>,
     },
     /// Rewrite the members' database files, one member at a time, to return free space
     ///
     /// Members keep serving meanwhile. Each needs disk space for a second copy of its file. The leader comes last.
     Defragment {
-        /// Names or ids of the members, as `status` shows them [default: all]
+        /// Ids, names or hosts of the members, as `status` shows them [default: all]
         ids: Vec<WorkerName>,
     },
     /// Rebuild the indexes and counters of jobs, tasks, runs and objects, and list what stays damaged
@@ -100,7 +100,12 @@ impl Cluster {
             }
             (Self::Remove { id }, output) => remove(&client, id_of(&client, id).await?, output).await?,
             (Self::TransferLeader { id }, output) => {
-                let leader = client.transfer_leader(optional_id(&client, id).await?).await?;
+                let leader = client
+                    .transfer_leader(match id {
+                        Some(id) => Some(id_of(&client, id).await?),
+                        None => None,
+                    })
+                    .await?;
                 let document = json!({ "leader": leader.0 });
                 output::told(output, &document, &[leader.to_string()], format_args!("member {leader} leads"));
             }
@@ -192,4 +197,26 @@ async fn repair(client: &Client, delete: Option<&Subject>, output: Output) -> Re
         }
     }
     Ok((!damaged.is_empty()).into())
+}
+
+/// A server that runs no tasks has no name, so the host of its address stands for it, unless a worker is called so.
+async fn id_of(client: &Client, name: &WorkerName) -> Result<NodeId, Failure> {
+    let found = worker::id_of(client, name).await;
+    let (WorkerName::Name(host), Err(Failure::Refused(_))) = (name, &found) else { return found };
+    let members: Vec<Member> = client.status().await?.members.into_iter().filter_map(|row| row.member).collect();
+    let is_member = |id| members.iter().any(|member| member.id == id && member.role() != v1::MemberRole::Removed);
+    if client.list_workers().await?.iter().any(|it| cairn_jobs::worker::name(it) == Some(host) && is_member(it.id)) {
+        return found;
+    }
+    let is_there =
+        |member: &&Member| is_server(member) && member.address.rsplit_once(':').is_some_and(|(own, _)| own == host);
+    match Vec::from_iter(members.iter().filter(is_there))[..] {
+        [one] => Ok(NodeId(one.id)),
+        [] => Err(Failure::Refused(format!(
+            "there is no worker {host}, and no server on such a host; see: cairn cluster status"
+        ))),
+        [one, other, ..] => {
+            Err(Failure::Refused(format!("members {} and {} are both on {host}; use an id", one.id, other.id)))
+        }
+    }
 }
