@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::limits::{UPDATE_FAILURES, UPDATE_PATIENCE};
+use cairn_model::problems::exit_text;
 use cairn_model::proto::v1::Task;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::time::ClusterTime;
@@ -95,7 +96,8 @@ impl ServiceView<'_> {
                 return Ok(Some(format!("{} cannot start: {}", seen.name(), exit.message)));
             }
             if seen.failures() >= UPDATE_FAILURES {
-                return Ok(Some(format!("{} has failed {} times", seen.name(), seen.failures())));
+                let cause = last.map(|(_, exit)| format!(": {}", exit_text(exit))).unwrap_or_default();
+                return Ok(Some(format!("{} has failed {} times{cause}", seen.name(), seen.failures())));
             }
         }
         let is_placed = |place: &u32| self.in_place(*place).any(|seen| seen.is_newest && seen.worker > 0);
