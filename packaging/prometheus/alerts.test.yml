@@ -119,6 +119,7 @@ tests:
       - { series: 'cairn_problem{job="quota_near",instance="n1",kind="quota_near",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="executor_waits",instance="n1",kind="executor_waits",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="member_unreachable",instance="n1",kind="member_unreachable",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="overloaded",instance="n1",kind="overloaded",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="member_behind",instance="n1",kind="member_behind",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="certificate_expires",instance="n1",kind="certificate_expires",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="backup_stale",instance="n1",kind="backup_stale",name="x"}', values: 1x30 }
@@ -191,6 +192,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: member_behind, name: x }
             exp_annotations: { summary: "Member x is behind." }
+      - alertname: CairnOverloaded
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: overloaded }
+            exp_annotations: { summary: "Writes arrive faster than the cluster applies them." }
       - alertname: CairnCertificateExpires
         eval_time: 20m
         exp_alerts:

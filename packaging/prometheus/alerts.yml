@@ -51,6 +51,11 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "Member {{ $labels.name }} is behind." }
+      - alert: CairnOverloaded
+        expr: max by (job) (cairn_problem{kind="overloaded"})
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "Writes arrive faster than the cluster applies them." }
       - alert: CairnCertificateExpires
         expr: max by (job, name) (cairn_problem{kind="certificate_expires"})
         for: 5m

@@ -202,6 +202,7 @@ impl Server {
         let deadline = clock.now() + deadline.since(clock.now()) / 2;
         while let Some(granted) = granted.as_mut().filter(|_| clock.now() < deadline) {
             sometimes!("a command waited for admission");
+            self.admission.note_wait(clock.now());
             let permit = Box::pin(clock.deadline(deadline.min(clock.now() + CONTROL_PERIOD), granted)).await;
             match permit {
                 _ if self.raft.status().term != term => return Ok(None),

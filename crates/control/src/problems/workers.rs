@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::WORKER_LEASE;
-use cairn_model::problems::{Kind, Problem, Scope, Subject};
+use cairn_model::problems::{Kind, Problem, RUNBOOKS, Scope, Subject};
 use cairn_model::proto::v1::{Head, Member, MemberRole, WorkerStatus};
 use cairn_model::time::ClusterTime;
 use cairn_state::table::View;
@@ -35,7 +35,9 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
         };
         let Member { id, address, .. } = row;
         listed.insert(NodeId(id));
-        let text = format!("Worker {id} at {address} {what}. Start it, or remove it: cairn cluster remove {id}");
+        let text = format!(
+            "Worker {id} at {address} {what}. Start it, or remove it: cairn cluster remove {id}; see {RUNBOOKS}#replace-a-worker"
+        );
         findings.problems.push(Problem::new(Kind::WorkerOffline, Subject::Worker, id, text));
     }
     for worker in worker::of_members(rows)?.into_iter().filter(|it| it.status() != WorkerStatus::Offline) {

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Kind, Problem, Subject};
+use super::{Kind, Problem, RUNBOOKS, Subject};
 use crate::ids::{ClusterId, NodeId};
 use crate::io::{ChannelError, Elapsed};
 use crate::limits::CERTIFICATE_WARNING;
-use crate::proto::v1::{MemberRole, StatusReply};
+use crate::proto::v1::{MemberReport, MemberRole, StatusReply};
 use crate::rules::member::is_server;
 
 /// Whether `answer` comes from member `id` of the cluster in `status`. Another node may have taken its address.
@@ -30,17 +30,17 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
     let voters: Vec<_> =
         members.clone().filter(|member| member.role() == MemberRole::Voter).map(|member| NodeId(member.id)).collect();
     let is_up = |id: &&NodeId| matches!(answers.get(id), Some(Ok(answer)) if is_from(**id, status, answer));
-    let count = format!(
-        "{} of {} voters are needed, and {} answer",
-        voters.len() / 2 + 1,
-        voters.len(),
-        voters.iter().filter(is_up).count()
-    );
     if status.leader == 0 && !voters.is_empty() {
-        let text = format!(
-            "No leader: {count}. Start those that are down. If a majority is lost for good, save what is left (cairn snapshot save \
-             --serializable), stop all members, and begin a new cluster from it: cairn snapshot restore"
-        );
+        let needed = voters.len() / 2 + 1;
+        let up = voters.iter().filter(is_up).count();
+        let advice = match up >= needed {
+            true => "An election takes a few seconds. If this lasts, check their logs, their disks and the network between them.".into(),
+            false => format!(
+                "Start those that are down. If a majority is lost for good, save what is left (cairn snapshot save \
+                 --serializable), and restore it: {RUNBOOKS}#lost-quorum"
+            ),
+        };
+        let text = format!("No leader: {needed} of {} voters are needed, and {up} answer. {advice}", voters.len());
         problems.push(Problem::new(Kind::NoLeader, Subject::Member, "", text));
     }
     let joined = members.filter(|member| member.role() != MemberRole::Expected);
@@ -48,12 +48,13 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
         joined.filter_map(|member| Some((member, answers.get(&NodeId(member.id))?.err()?))).take(SILENT_MAX)
     {
         let (id, address) = (member.id, &member.address);
-        let (kind, subject) = match is_server(member) {
-            true => (Kind::MemberUnreachable, Subject::Member),
-            false => (Kind::WorkerOffline, Subject::Worker),
+        let (kind, subject, role) = match is_server(member) {
+            true => (Kind::MemberUnreachable, Subject::Member, "server"),
+            false => (Kind::WorkerOffline, Subject::Worker, "worker"),
         };
         let text = format!(
-            "Member {id} does not answer at {address}: {why}. If it runs, check its --advertise, certificate and token."
+            "Member {id} does not answer at {address}: {why}. If it runs, check its --advertise, certificate and token. \
+             If it is gone, see {RUNBOOKS}#replace-a-{role}"
         );
         problems.push(Problem::new(kind, subject, id, text));
     }
@@ -102,7 +103,9 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
             own.certificate_seconds.filter(|seconds| *seconds < CERTIFICATE_WARNING.as_secs().cast_signed())
         {
             let when = if seconds < 0 { "has expired".into() } else { format!("expires in {} hours", seconds / 3_600) };
-            let text = format!("The certificate of member {id} {when}. Replace its files: the member reloads them.");
+            let text = format!(
+                "The certificate of member {id} {when}. Replace its files: the member reloads them. See {RUNBOOKS}#renew-a-certificate"
+            );
             problems.push(Problem::new(Kind::CertificateExpires, Subject::Member, id, text));
         }
     }
@@ -154,6 +157,15 @@ pub fn warnings(servers: &[&StatusReply]) -> Vec<Problem> {
         problems.push(Problem::new(Kind::QuotaNear, Subject::Member, "", text));
     }
     problems
+}
+
+/// Warns of a flood. Without a leader, commands wait for another reason.
+pub fn overload(reports: &[MemberReport]) -> Option<Problem> {
+    let member = reports.iter().filter(|it| it.is_overloaded).flat_map(|it| &it.status).find(|it| it.leader != 0)?.id;
+    let text = format!(
+        "Writes queue at member {member}: they arrive faster than the cluster applies them. `cairn top` shows root the heaviest callers."
+    );
+    Some(Problem::new(Kind::Overloaded, Subject::Member, "", text))
 }
 
 /// Finds members whose digests differ at the same index. A caller who may not see digests gets 0.

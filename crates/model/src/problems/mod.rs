@@ -9,6 +9,9 @@ use crate::rules::actor::NODES;
 use crate::rules::auth::{DASHBOARD_ROLE, Rights};
 use crate::rules::{task, workflow};
 
+/// The page that problems refer to: in the repository, and below /usr/share/doc/cairn.
+pub const RUNBOOKS: &str = "docs/guides/runbooks.md";
+
 /// Defines an enum whose variants have public names.
 macro_rules! named {
     ($(#[$doc:meta])* $name:ident { $($variant:ident = $text:literal,)* }) => {
@@ -41,6 +44,7 @@ named! {
         ExecutorWaits = "executor_waits",
         MemberUnreachable = "member_unreachable",
         MemberBehind = "member_behind",
+        Overloaded = "overloaded",
         CertificateExpires = "certificate_expires",
         BackupStale = "backup_stale",
         WorkerOffline = "worker_offline",

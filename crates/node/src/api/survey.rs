@@ -172,6 +172,7 @@ async fn ask_members(server: &Arc<Server>) -> Result<(Vec<MemberReport>, Vec<Pro
     let reports: Vec<_> =
         answers.into_iter().filter_map(|(id, answer)| answer.ok().filter(|report| is_own(id, report))).collect();
     problems.extend(members::warnings(&reports.iter().flat_map(|report| &report.status).collect::<Vec<_>>()));
+    problems.extend(members::overload(&reports));
     Ok((reports, problems))
 }
 
@@ -182,6 +183,7 @@ pub(super) fn own_report(server: &Arc<Server>, caller: &Caller) -> Result<Member
         disk_free_bytes: metrics.free_bytes.get().cast_unsigned(),
         samples: metrics.history.samples(),
         leader_changes: metrics.history.leader_changes(),
+        is_overloaded: server.admission.is_overloaded(server.io.clock.now()),
     })
 }
 

@@ -13,9 +13,11 @@
 //! |---|---|
 //! | this one | which lane a command takes, and its wait |
 //! | `costs` | what the commands of each caller have cost, and will |
+//! | `overload` | whether the waits are a lasting overload |
 //! | `queue` | one lane's window and fair queue, without I/O |
 
 mod costs;
+mod overload;
 mod queue;
 
 use std::ops::Range;
@@ -27,10 +29,12 @@ use cairn_model::io::Clock;
 use cairn_model::limits::ADMISSION_WINDOW;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{CallerLoad, ChangeActors, change_actors};
+use cairn_model::time::Monotonic;
 use cairn_state::command::Checked;
 use tokio::sync::oneshot;
 
 use self::costs::{Costs, Estimate, Shape};
+use self::overload::Waits;
 use self::queue::Queue;
 
 /// From this cost on, a command takes the costly lane.
@@ -72,6 +76,7 @@ pub(crate) const LANES: usize = Lane::Upload as usize;
 pub struct Admission {
     pub(crate) costs: Arc<Costs>,
     lanes: [Mutex<Queue<Waiter>>; LANES + 1],
+    waits: Mutex<Waits>,
 }
 
 struct Waiter {
@@ -118,7 +123,7 @@ pub(crate) enum Entry {
 
 impl Admission {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        Arc::new(Self { costs: Arc::new(Costs::new(clock)), lanes: Default::default() })
+        Arc::new(Self { costs: Arc::new(Costs::new(clock)), lanes: Default::default(), waits: Mutex::default() })
     }
 
     pub(crate) fn enter(self: &Arc<Self>, command: &Checked, term: Term, is_root: impl Fn() -> bool) -> Entry {
@@ -210,6 +215,20 @@ impl Admission {
 
     fn lock(&self, lane: Lane) -> MutexGuard<'_, Queue<Waiter>> {
         self.lanes[lane as usize].lock().expect("no code panics while it holds a lane")
+    }
+
+    /// Notes that a command is waiting for admission.
+    pub(crate) fn note_wait(&self, now: Monotonic) {
+        self.waits().note(now);
+    }
+
+    /// Whether commands have been waiting for several seconds.
+    pub fn is_overloaded(&self, now: Monotonic) -> bool {
+        self.waits().are_lasting(now)
+    }
+
+    fn waits(&self) -> MutexGuard<'_, Waits> {
+        self.waits.lock().expect("no code panics while it holds the waits")
     }
 
     /// The callers whose commands have recently cost this member most.
