@@ -39,7 +39,7 @@
 //! # }
 //! ```
 //!
-//! `docs/executors.md` covers upgrades, permissions, limits and tests under faults.
+//! `docs/reference/executors.md` covers upgrades, permissions, limits and tests under faults.
 
 #[doc(inline)]
 pub use cairn_sdk::executor::*;

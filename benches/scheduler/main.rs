@@ -1,7 +1,7 @@
 //! The scheduler: three real members with thousands of lightweight workers, and one real node with short tasks.
 //!
 //! `cargo bench --bench scheduler` needs nothing else. With `--nomad PROGRAM` the short tasks also run on Nomad. Nomad
-//! calls out by default, so run that in a network namespace without a route (docs/performance.md).
+//! calls out by default, so run that in a network namespace without a route (docs/reference/performance.md).
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // benchmarks are the outside world
 

@@ -1,4 +1,4 @@
-# Three members; see docs/kubernetes.md. Nothing here founds a cluster: a pod with an empty volume can only join.
+# Three members; see docs/guides/kubernetes.md. Nothing here founds a cluster: a pod with an empty volume can only join.
 apiVersion: v1
 kind: Service
 metadata: { name: cairn-peers, namespace: cairn }

@@ -1,4 +1,4 @@
-"""Checks the claims of docs/kubernetes.md on running pods, with the commands of that page."""
+"""Checks the claims of docs/guides/kubernetes.md on running pods, with the commands of that page."""
 
 import json
 import shutil
@@ -65,7 +65,7 @@ def lose_volume(pods: list[Pod]) -> None:
 
 
 def documented(words: str) -> str:
-    [line] = [line for line in (HERE / "../../docs/kubernetes.md").read_text().splitlines() if words in line]
+    [line] = [line for line in (HERE / "../../docs/guides/kubernetes.md").read_text().splitlines() if words in line]
     return line
 
 

@@ -19,7 +19,7 @@
 //! });
 //! ```
 //!
-//! It needs the feature `sim` and `--cfg madsim`; `docs/actor-testing.md` has the setup. A run follows from its seed as
+//! It needs the feature `sim` and `--cfg madsim`; `docs/guides/actor-testing.md` has the setup. A run follows from its seed as
 //! long as actors take time from their [`Context`](cairn_sdk::actor::Context) or [`System`], and use no thread, socket or
 //! tokio timer of their own.
 

@@ -1,4 +1,4 @@
-//! Oracle: the promises of docs/actors.md, checked against a ledger that callers and handlers keep.
+//! Oracle: the promises of docs/reference/actors.md, checked against a ledger that callers and handlers keep.
 //!
 //! No letter is handled twice, out of its sender's order, against a permission, or after "not delivered". Every ask
 //! ends in time, with its own reply. A monitor fires once. An activation loads the last acknowledged save, and no

@@ -1,4 +1,4 @@
-//! Oracle: how runs come and go (promised in docs/workflow-operations.md).
+//! Oracle: how runs come and go (promised in docs/reference/workflow-operations.md).
 //!
 //! A schedule goes on, and starts no time twice. Each accepted start is one run with keys of its own, also under an id that was
 //! used before, and no deletion takes a run that has not ended. An ended run stays for its retention, and is then deleted.

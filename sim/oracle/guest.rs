@@ -1,5 +1,5 @@
 //! Oracle: the guest of a VM, which keeps writing a counter to its disk and its memory and reads it back, on whichever
-//! worker it runs; and its user, who knows what was ordered and what was answered (promised in docs/vms.md).
+//! worker it runs; and its user, who knows what was ordered and what was answered (promised in docs/reference/vms.md).
 //!
 //! The disk goes back only to a snapshot whose restore was ordered, once for each order, and never for one that failed.
 

@@ -1,5 +1,5 @@
 //! Oracle: a schedule starts at most one run per scheduled time, and continues after healing. A step starts only after
-//! its dependencies have ended with the outcome that it requires (promised in docs/jobs.md).
+//! its dependencies have ended with the outcome that it requires (promised in docs/reference/jobs.md).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

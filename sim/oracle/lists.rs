@@ -1,5 +1,5 @@
 //! Oracle: a search in the dashboard's lists finds the tasks and runs that the API lists, and only in the state that
-//! was asked for (promised in docs/dashboard.md).
+//! was asked for (promised in docs/reference/dashboard.md).
 //!
 //! The user reads before and after it searches. Only a row that has not changed in between is judged.
 

@@ -1,5 +1,5 @@
 //! Oracle: no address of a private network is live twice, a frame between two guests arrives, and a service's name leads
-//! to its healthy containers (promised in docs/networks.md). It reads only what the hosts' kernels have.
+//! to its healthy containers (promised in docs/reference/networks.md). It reads only what the hosts' kernels have.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

@@ -1,4 +1,4 @@
-//! Oracle: what docs/objects.md promises of calls. Handlers and callers note what they see; each exclusive handler also
+//! Oracle: what docs/reference/objects.md promises of calls. Handlers and callers note what they see; each exclusive handler also
 //! writes its beginning and its end into its object's state, which is read when all calls have ended.
 
 use std::collections::{BTreeMap, BTreeSet};

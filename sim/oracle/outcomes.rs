@@ -1,5 +1,5 @@
 //! Oracle 9: after healing, every admitted task ends exactly once with its program's outcome, and its output is
-//! available (promised in docs/tasks.md; exactly once per submission as in oracle 6).
+//! available (promised in docs/reference/tasks.md; exactly once per submission as in oracle 6).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

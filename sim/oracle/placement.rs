@@ -1,5 +1,5 @@
 //! Oracle: tasks run where their rules allow, no two have the same GPU, a group starts as one, and only lower priorities
-//! are preempted (promised in docs/scheduling.md). Labels and GPUs are checked against what really ran.
+//! are preempted (promised in docs/reference/scheduling.md). Labels and GPUs are checked against what really ran.
 
 use std::collections::BTreeMap;
 

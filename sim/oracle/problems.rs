@@ -1,5 +1,5 @@
 //! Oracle: the list of problems agrees with what a user reads of jobs, workers and runs, a leader has its event, and a
-//! reading belongs to its attempt (promised in docs/monitoring.md).
+//! reading belongs to its attempt (promised in docs/reference/monitoring.md).
 //!
 //! The user reads before and after it asks for the list. Only what has not changed in between is judged.
 

@@ -1,5 +1,5 @@
 //! Oracle: a client that calls the published addresses. None stays published for long after its instance has ended or
-//! hung, while the cluster can decide (promised in docs/services.md).
+//! hung, while the cluster can decide (promised in docs/reference/services.md).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Oracle: a credential works on every member from its issue to its end, and on none afterwards; a namespace stays
-//! within its quota; each submission has one audit record (promised in docs/security.md and docs/namespaces.md).
+//! within its quota; each submission has one audit record (promised in docs/reference/security.md and docs/reference/namespaces.md).
 
 use std::collections::BTreeMap;
 

@@ -9,7 +9,7 @@ use super::tuples::at_least;
 
 /// Holds only in runs without faults of clocks.
 pub const NOT_EARLY: &str = "no durable timer ends early";
-/// What docs/limits.md allows for the difference between clocks.
+/// What docs/reference/limits.md allows for the difference between clocks.
 const SKEW: Duration = Duration::from_secs(2);
 
 /// When each wait was first asked for, and for how many milliseconds.

@@ -1,4 +1,4 @@
-//! Oracle: the promises of docs/tuples.md, checked against what clients saw.
+//! Oracle: the promises of docs/reference/tuples.md, checked against what clients saw.
 //!
 //! Every tuple is unique, so linearizability needs no search: an answer has only tuples that may have been there during
 //! its call, and misses none that was certainly there throughout. A tuple has one holder at a time, is consumed at most

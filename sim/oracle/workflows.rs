@@ -1,4 +1,4 @@
-//! Oracle: the promises of docs/workflows.md, checked against a ledger that handlers and steps keep.
+//! Oracle: the promises of docs/reference/workflows.md, checked against a ledger that handlers and steps keep.
 //!
 //! Every innocent run ends, and only the run that kills hosts is quarantined. Every replay sees what the first
 //! execution saw. Each change takes place once, and none that reported a cancellation. A cancellation leaves no child

@@ -10,7 +10,7 @@
 //! # }
 //! ```
 //!
-//! `docs/applications.md` lists the keys. `CAIRN_RELEASE_NODE__NAME` overrides `node.name`, and so on.
+//! `docs/reference/applications.md` lists the keys. `CAIRN_RELEASE_NODE__NAME` overrides `node.name`, and so on.
 
 mod file;
 

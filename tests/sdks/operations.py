@@ -1,4 +1,4 @@
-"""What only Cairn does with deployments: failover, jobs, permissions, limits, and the examples of docs/objects.md.
+"""What only Cairn does with deployments: failover, jobs, permissions, limits, and the examples of docs/reference/objects.md.
 
     operations.py [TEST...]
 """
@@ -535,7 +535,7 @@ def unsupported_features_are_refused_by_name(stack):
 
 @test
 def the_examples_of_the_docs_run(stack):
-    page = (HERE / "../../docs/objects.md").read_text()
+    page = (HERE / "../../docs/reference/objects.md").read_text()
     directory, port = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()
     (directory / "node_modules").symlink_to(HERE / "typescript/node_modules")
     for language, file, command in [

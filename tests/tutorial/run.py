@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Runs the `sh` blocks of docs/tutorial.md in one shell. The lines of a `text` block must appear, in order, in the
-output of the block before it; … stands for anything.
+"""Runs the `sh` blocks of docs/guides/tutorial.md in one shell. The lines of a `text` block must appear, in order,
+in the output of the block before it; … stands for anything.
 
 Usage: run.py DIRECTORY, which has `cairn`, `sim` and `examples/`. The shell gets its own network and processes.
 """
@@ -15,7 +15,7 @@ from pathlib import Path
 SEPARATOR = "-- end of block --"
 
 programs = Path(sys.argv[1]).resolve()
-page = (Path(__file__).resolve().parents[2] / "docs/tutorial.md").read_text()
+page = (Path(__file__).resolve().parents[2] / "docs/guides/tutorial.md").read_text()
 blocks = re.findall(r"^```sh\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", page, re.M | re.S)
 assert sum(bool(expected) for _, expected in blocks) == page.count("```text") > 0
 script = "ip link set lo up\n" + "".join(f"{commands}echo {SEPARATOR}\n" for commands, _ in blocks)

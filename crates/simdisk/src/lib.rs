@@ -7,7 +7,7 @@
 //!
 //! A disk may also fail one operation, suffer bit rot, lose or misdirect writes, hold a clone of another host's disk,
 //! or be wiped. Recently written pages are never corrupted: damage to the last commit is indistinguishable from a power
-//! cut (`docs/limits.md`).
+//! cut (`docs/reference/limits.md`).
 //!
 //! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
 

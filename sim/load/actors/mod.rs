@@ -1,5 +1,5 @@
 //! Load: three actor nodes that message and watch each other, and are killed, frozen, cut off and shut down. If the plan
-//! has users, one node is a user with the permissions of docs/actors.md, less one. `oracle/actors` has the ledger.
+//! has users, one node is a user with the permissions of docs/reference/actors.md, less one. `oracle/actors` has the ledger.
 
 mod caller;
 mod program;

@@ -28,7 +28,7 @@ const DEFECTS: [Defect; 4] = [Defect::Unready, Defect::FactoryFails, Defect::Fac
 /// A run without faults lasts for at least this many replacements.
 const STEPS_MIN: usize = 6;
 const SHELVES: usize = 48;
-/// Three times the pause before actors move, which docs/actors.md gives as 20 s.
+/// Three times the pause before actors move, which docs/reference/actors.md gives as 20 s.
 const SPREAD_MAX: Duration = Duration::from_secs(60);
 
 /// The nodes, and what they have noted.

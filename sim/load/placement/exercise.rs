@@ -1,4 +1,4 @@
-//! What the scheduler of a healed cluster must get done (docs/scheduling.md). No other load wants GPUs.
+//! What the scheduler of a healed cluster must get done (docs/reference/scheduling.md). No other load wants GPUs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

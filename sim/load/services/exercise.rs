@@ -1,5 +1,5 @@
 //! What a healed cluster must do with services: bring them all up, and then keep the promise of each operation, while a
-//! client calls the published addresses (docs/services.md).
+//! client calls the published addresses (docs/reference/services.md).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The packages of the load's services, and what a healed cluster promises for them (docs/programs.md).
+//! The packages of the load's services, and what a healed cluster promises for them (docs/reference/programs.md).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! How long callers wait for the successor of a node that has stopped: the table under "Deploys" in docs/actors.md.
+//! How long callers wait for the successor of a node that has stopped: the table under "Deploys" in docs/reference/actors.md.
 
 use cairn::proto::v1::ActorMessage;
 

@@ -32,7 +32,7 @@ macro_rules! named {
 }
 
 named! {
-    /// Each has an alert, and a row in docs/monitoring.md.
+    /// Each has an alert, and a row in docs/reference/monitoring.md.
     Kind {
         NoLeader = "no_leader",
         Alarm = "alarm",
@@ -191,7 +191,7 @@ mod tests {
                 (kind.name(), include_str!("../../../../packaging/prometheus/alerts.yml").split("- alert"));
             let rule = rules.find(|rule| rule.contains(&format!("cairn_problem{{kind=\"{name}\"}}"))).expect(name);
             assert_eq!(rule.contains("severity: critical"), kind.is_critical(), "{name}");
-            assert!(include_str!("../../../../docs/monitoring.md").contains(&format!("`{name}`")), "{name}");
+            assert!(include_str!("../../../../docs/reference/monitoring.md").contains(&format!("`{name}`")), "{name}");
         }
     }
 }

@@ -36,7 +36,7 @@
 //! | start and stop whole parts of a program | [`Application`] |
 //! | test under partitions and kills | `cairn::actor::testing`, with the feature `sim` |
 //!
-//! Delivery is at most once, and in order for each sender and address. Messages never enter the log. `docs/actors.md`
+//! Delivery is at most once, and in order for each sender and address. Messages never enter the log. `docs/reference/actors.md`
 //! is the manual, and `docs/internals/actors.md` maps the code.
 
 mod application;

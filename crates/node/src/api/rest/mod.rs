@@ -1,4 +1,4 @@
-//! The HTTP API of jobs, tasks, workers and volumes; docs/http-api.md introduces it.
+//! The HTTP API of jobs, tasks, workers and volumes; docs/reference/http-api.md introduces it.
 //!
 //! Each route is declared once, here. Its handler's types give its parameters and its answer in `/v1/openapi.json`, and
 //! the comments on their fields are the descriptions there.

@@ -1,4 +1,4 @@
-//! The HTTP routes of workflows; docs/workflow-operations.md lists them.
+//! The HTTP routes of workflows; docs/reference/workflow-operations.md lists them.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! One example for each promise of docs/scheduling.md.
+//! One example for each promise of docs/reference/scheduling.md.
 
 use cairn_model::limits::STARVING_AFTER;
 use cairn_model::proto::v1::scheduling::Strategy;
