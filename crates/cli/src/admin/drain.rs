@@ -59,7 +59,11 @@ impl Drain {
             remaining(client, id).await?.stuck.iter().for_each(|line| tell!("warning: {line}"));
             return moved;
         }
-        wait_moved(client, id).await?;
+        // An instance that cannot move is no reason to reboot under running tasks.
+        let moved = match wait_moved(client, id).await {
+            Err(failure) if !self.wait_tasks || !matches!(failure, Failure::Refused(_)) => return Err(failure),
+            moved => moved,
+        };
         let mut tasks = task::list(client).await?;
         tasks.retain(|task| task.instance.is_none() && is_on(task, id));
         if !tasks.is_empty() && !self.wait_tasks {
@@ -70,6 +74,7 @@ impl Drain {
         }
         if self.wait_tasks || tasks.is_empty() {
             wait_for_tasks(client, id, tasks).await?;
+            moved?;
             tell!("nothing runs on worker {id} any more");
         }
         Ok(())
