@@ -1,0 +1,44 @@
+"""day.py SEED MINUTES: the shop through every trouble in a seeded order, and through more until the time is over."""
+
+import random
+import sys
+import time
+from statistics import median
+
+import troubles
+from cluster import LINGERING, open_shop
+from lab import SERVERS, WORKERS, cairn, say, until
+
+# What may be added to one and a half times the earlier use: MiB, or open files.
+SLACK = {"memory": 32, "files": 10, "disk": 64}
+
+
+def order(rng, seconds):
+    end = time.monotonic() + seconds
+    every = [troubles.good_deploy, *troubles.ACCIDENTS, *troubles.MAINTENANCE]
+    yield from rng.sample(every, len(every))
+    while time.monotonic() < end:
+        yield rng.choice(every)
+
+
+def check_level(samples):
+    """Compares the last third of the day with the second, by the node of each role that uses most."""
+    third = len(samples) // 3
+    for hosts in (SERVERS, WORKERS):
+        for what, slack in SLACK.items():
+            peaks = [max(sample[host][what] for host in hosts) for sample in samples]
+            say(f"{what} of {' '.join(hosts)}: {peaks}")
+            assert median(peaks[-third:]) <= 1.5 * median(peaks[third:-third]) + slack, f"{what} does not level off"
+
+
+seed, minutes = map(int, sys.argv[1:])
+rng = random.Random(seed)
+with open_shop() as cluster:
+    samples = []
+    for trouble in order(rng, minutes * 60):
+        troubles.endure(cluster, trouble, rng)
+        samples.append({host: until(f"{host} runs", it.usage) for host, it in cluster.machines.items()})
+    check_level(samples)
+    until(f"not even {LINGERING} is listed", lambda: not cluster.look(), 660)
+    cairn("job trigger shop:report")
+say(f"{len(samples)} passed, 0 failed")

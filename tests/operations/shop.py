@@ -1,0 +1,87 @@
+"""examples/shop in the lab, and its customers, who keep their own ledger."""
+
+import http.client
+import itertools
+import os
+import random
+import threading
+import time
+
+from lab import LAB, REPOSITORY, WORKERS, say, sections, sh, until
+
+CUSTOMERS = 3
+THINKING_SECONDS = 1
+README = sections("examples/shop/README.md")
+
+
+def as_alice(script, statuses=(0,)):
+    login = {"CAIRN_USER": "alice", "CAIRN_PASSWORD": (LAB / "secrets/alice.password").read_text().strip()}
+    return sh(script, statuses, cwd=LAB / "shop", env=os.environ | login)
+
+
+def deploy():
+    sh(f"""mkdir -p shop/build; cp -r $BUILDS/{{packages,shop}} shop/build; cp {REPOSITORY}/examples/shop/*.* shop
+        sed -Ei "s#^(postgres|python|nginx) = .*#\\1 = 'oci:$BUILDS/oci:all'#" shop/*.toml""")
+    sh(*README["Permissions"])
+    assert "{tea}" in as_alice(*README["Deploy"])
+
+
+class Customers:
+    """Each repeats a request, at any worker, until it is answered."""
+
+    def __init__(self):
+        self.ledger = {"cart-1": (1, ["tea"])}
+        self.failures = []
+        self.waits = []
+        self.carts = itertools.count(2)
+        self.arrive()
+
+    def arrive(self):
+        self.leaving = threading.Event()
+        self.threads = [threading.Thread(target=self._shop, daemon=True) for _ in range(CUSTOMERS)]
+        for thread in self.threads:
+            thread.start()
+
+    def leave(self):
+        self.leaving.set()
+        until("each customer has its last answer", lambda: not any(thread.is_alive() for thread in self.threads))
+
+    def await_orders(self):
+        before = len(self.ledger)
+        until("the shop takes orders", lambda: len(self.ledger) > before + CUSTOMERS)
+
+    def _shop(self):
+        while not self.leaving.wait(THINKING_SECONDS):
+            cart = f"cart-{next(self.carts)}"
+            items = sorted(random.sample(["bread", "jam", "milk", "salt", "tea"], 2))
+            began = time.monotonic()
+            for item in items:
+                self._request("PUT", f"/{cart}/{item}")
+            self.ledger[cart] = (int(self._request("POST", f"/{cart}")), items)
+            self.waits.append(time.monotonic() - began)
+
+    def _request(self, method, path):
+        while True:
+            connection = http.client.HTTPConnection(random.choice(WORKERS), 8080, timeout=5)
+            try:
+                connection.request(method, path)
+                response = connection.getresponse()
+                text = response.read().decode()
+                if response.status == 200:
+                    return text
+                failure = f"{response.status} {text.strip()[:200] if response.status != 502 else ''}"
+            except (OSError, http.client.HTTPException) as error:
+                failure = repr(error)
+            finally:
+                connection.close()
+            self.failures.append(f"{method} {connection.host}{path}: {failure}")
+            time.sleep(0.2)
+
+    def audit(self):
+        """Ends the shopping, and compares the database with the ledger."""
+        self.leave()
+        stored = as_alice("cairn task exec shop:db/0 -- psql -Atc 'SELECT invoice, cart, items FROM orders'").split()
+        expected = {f"{invoice}|{cart}|{{{','.join(items)}}}" for cart, (invoice, items) in self.ledger.items()}
+        assert set(stored) == expected, f"lost: {expected - set(stored)}; not ordered: {set(stored) - expected}"
+        assert sorted(invoice for invoice, _ in self.ledger.values()) == list(range(1, len(stored) + 1)), "the invoices have gaps"
+        say(f"{len(stored)} orders are stored, each once")

@@ -1,0 +1,171 @@
+"""What can go wrong on a day. Each function causes one trouble, waits until it is listed, and ends it as an operator would."""
+
+import itertools
+import subprocess
+
+import shop
+from lab import SERVERS, WORKERS, cairn, say, sh, until
+
+RELEASES = itertools.count(2)
+# For each job: a file, a setting in it, and a typo.
+MISTAKES = {
+    "orders": ("orders.py", "app =", "ap ="),
+    "web": ("web.toml", "node.listen", "node.lisen"),
+    "proxy": ("nginx.conf.j2", "events", "event"),
+    "db": ("db.toml", "-c max_connections", "-c max_conections"),
+}
+
+
+def deploy(files, old, new, status=0):
+    shop.as_alice(f"sed -i 's/{old}/{new}/' {files}; cairn apply . -n shop", (status,))
+
+
+def good_deploy(cluster, rng):
+    before = len(cluster.customers.failures)
+    deploy("*.toml", "^release = .*", f"release = {next(RELEASES)}")
+    assert not cluster.customers.failures[before:], "requests have failed during a good deploy"
+
+
+def bad_deploy(cluster, rng):
+    job = rng.choice(list(MISTAKES))
+    say(f"  of {job}")
+    file, right, wrong = MISTAKES[job]
+    deploy(file, right, wrong, 1)
+    cluster.shows(f"update_rolled_back shop:{job}")
+    cluster.customers.await_orders()
+    # A space makes it a new version, which ends the problem.
+    deploy(file, wrong, f"{right} " if job != "db" else f" {right}")
+
+
+def flood(cluster, rng):
+    sh("""cairn auth role add batch; cairn auth role grant batch readwrite bench/ --prefix
+        (umask 077; cairn token create --role batch > batch.token)""")
+    bench = "cairn bench put --token-file batch.token --clients 10000 --connections 64 --value-bytes 100 --seconds 30"
+    with subprocess.Popen(bench.split(), stdout=subprocess.DEVNULL) as flooder:
+        cluster.shows("overloaded")
+        cluster.customers.await_orders()
+        assert flooder.poll() is None, "the shop has taken no orders during the flood"
+    sh("cairn auth role delete batch")
+    sh("cairn kv del bench/ --prefix")
+    sh(f"cairn kv compact {cairn('kv put bench/end now')['revision']} --physical; cairn cluster defragment")
+
+
+def lose(cluster, rng, host, cut, mend):
+    say(f"  of {host}")
+    problem = f"{'member_unreachable' if host in SERVERS else 'worker_offline'} {cluster.ids()[host]}"
+    has_database = host == cluster.database()
+    cut(cluster.machines[host])
+    cluster.shows(problem)
+    if not has_database:
+        cluster.customers.await_orders()
+    cluster.watch(rng.uniform(0, 15))
+    mend(cluster.machines[host])
+
+
+def killed_leader(cluster, rng):
+    def kill(machine):
+        sh(f"ssh {machine.name} systemctl kill --kill-whom=main -s KILL cairn")
+
+    # systemd starts it again.
+    lose(cluster, rng, cluster.leader(), kill, lambda _: None)
+
+
+def power_cut(cluster, rng):
+    lose(cluster, rng, rng.choice([cluster.leader(), *WORKERS]), lambda it: it.power_off(), lambda it: it.power_on())
+
+
+def isolated_leader(cluster, rng):
+    lose(cluster, rng, cluster.leader(), lambda it: it.plug(False), lambda it: it.plug(True))
+
+
+def isolated_worker(cluster, rng):
+    lose(cluster, rng, rng.choice(WORKERS), lambda it: it.plug(False), lambda it: it.plug(True))
+
+
+def blackout(cluster, rng):
+    for machine in cluster.machines.values():
+        machine.power_off()
+    order = rng.sample(SERVERS + WORKERS, len(cluster.machines))
+    first = next(host for host in order if host in SERVERS)
+    for host in order:
+        cluster.machines[host].power_on()
+        if host == first:
+            cluster.shows("no_leader")
+
+
+def fill_disk(cluster, rng, host):
+    say(f"  of {host}")
+    problem = f"disk_short {cluster.ids()[host]}"
+    filler = cluster.machines[host].data / "filler"
+    sh(f"cat /dev/zero > {filler}", (1,))
+    cluster.shows(problem)
+    cluster.watch(rng.uniform(10, 25))
+    filler.unlink()
+
+
+def full_server(cluster, rng):
+    fill_disk(cluster, rng, rng.choice([cluster.leader(), *SERVERS]))
+
+
+def full_worker(cluster, rng):
+    fill_disk(cluster, rng, rng.choice(WORKERS))
+
+
+def rotations(cluster, rng):
+    host = rng.choice(SERVERS)
+    sh(f"rm secrets/{host}.*; cairn credentials --dir secrets --days 2 {host}; scp secrets/{host}.* {host}:/etc/cairn")
+    cluster.shows(f"certificate_expires {cluster.ids()[host]}")
+    cluster.follow("Renew a certificate", host)
+    cluster.follow("Rotate the cluster token")
+
+
+def reboot(cluster, runbook, host):
+    boots = cluster.machines[host].boots
+    cluster.follow(runbook, host)
+    cluster.machines[host].await_boot(boots)
+
+
+def rebooted_server(cluster, rng):
+    reboot(cluster, "Reboot a server", cluster.leader())
+
+
+def rebooted_worker(cluster, rng):
+    host = cluster.database()
+    task = cairn(f"task submit --worker {host} --no-rerun -- sleep 35")["id"]
+    until("the task runs", lambda: cairn(f"task status {task}")["phase"] == "running")
+    reboot(cluster, "Reboot a worker", host)
+    assert cairn(f"task status {task}")["phase"] == "succeeded", "the drain has not waited for a task"
+    cluster.follow("Reboot a worker", host, 1)
+
+
+def replaced_server(cluster, rng):
+    host = rng.choice(SERVERS)
+    lose(cluster, rng, host, lambda it: it.replace(), lambda _: cluster.follow("Replace a server", host))
+    until("three voters", lambda: [it["role"] for it in cairn("cluster status")["members"]].count("voter") == 3)
+
+
+def replaced_worker(cluster, rng):
+    host = rng.choice(WORKERS)
+    cluster.follow("Replace a worker", host)
+    cluster.machines[host].replace()
+    cluster.follow("Replace a worker", host, 1)
+
+
+def moved_database(cluster, rng):
+    host = rng.choice([it for it in WORKERS if it != cluster.database()])
+    cluster.follow("Move a database", host)
+    assert cluster.database() == host
+
+
+MAINTENANCE = [rotations, rebooted_server, rebooted_worker, replaced_server, replaced_worker, moved_database]
+ACCIDENTS = [bad_deploy, flood, killed_leader, power_cut, isolated_leader, isolated_worker, blackout, full_server, full_worker]
+
+
+def endure(cluster, trouble, rng):
+    say(trouble.__name__.replace("_", " "))
+    customers = cluster.customers
+    orders, failures = len(customers.waits), len(customers.failures)
+    trouble(cluster, rng)
+    cluster.recovers()
+    waits, failed = customers.waits[orders:], customers.failures[failures:]
+    say(f"  {len(waits)} orders, the slowest in {max(waits):.1f} s; {len(failed)} requests were repeated {failed[-1:] or ''}")
