@@ -20,7 +20,7 @@ class Cluster:
         self.customers = None
 
     def status(self):
-        return cairn("cluster status --check --command-timeout 5", None) or {}
+        return cairn("cluster status --check", None) or {}
 
     def look(self):
         """The kinds of problems, each also with its subject's name. New ones are printed."""
