@@ -64,7 +64,7 @@ impl Load {
         let shared: Vec<Client> = (0..self.connections.min(self.clients)).map(|_| connect()).collect();
         // Open sessions before timing starts; this also reports an unreachable cluster at once.
         for client in &shared {
-            client.put(b"bench", b"", None).await?;
+            client.put(b"bench/", b"", None).await?;
         }
         let tally = Arc::new(Mutex::new(Tally::default()));
         let until = io.clock.now() + Duration::from_secs(self.seconds);
