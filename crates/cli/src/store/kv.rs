@@ -2,6 +2,7 @@
 
 use std::io::Read as _;
 use std::os::unix::ffi::OsStringExt as _;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_model::error::{AuthReject, Context as _};
@@ -135,11 +136,13 @@ pub enum Kv {
         /// Oldest revision that can still be read
         #[arg(value_parser = units::revision)]
         revision: i64,
-        /// Wait until the versions are deleted from the database
+        /// Wait until the versions are deleted from the database, for up to ten minutes
         #[arg(long)]
         physical: bool,
     },
 }
+
+const SWEEP_PATIENCE: Duration = Duration::from_secs(600);
 
 /// Options for reads.
 #[derive(Args)]
@@ -322,7 +325,16 @@ impl Kv {
                 }
             }
             Self::Compact { revision, physical } => {
-                client.compact(CompactionRequest { revision: *revision, physical: *physical }).await?;
+                let mut timeout = client.timeout();
+                if *physical {
+                    // The command's timeout is for reaching a quorum. Deleting a long history takes longer.
+                    client.get([0]).await?;
+                    timeout = timeout.max(SWEEP_PATIENCE);
+                }
+                client
+                    .with_timeout(timeout)
+                    .compact(CompactionRequest { revision: *revision, physical: *physical })
+                    .await?;
                 output::told(
                     connection.output,
                     &json!({ "compacted": revision }),
