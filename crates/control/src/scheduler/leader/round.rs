@@ -265,6 +265,10 @@ impl<'a> Round<'a> {
             let mut ranker = round.ranker(task);
             ranker.spared.extend(&spared);
             let fitting = if unit.len() > 1 { round.best(&ranker) } else { None };
+            // The room that is reserved for an instance needs no claim, and apply would refuse the whole group's.
+            if fitting.and_then(|id| round.scheduler.fleet.worker(id)).is_some_and(|it| !victims::may_claim(task, it)) {
+                return Some(None);
+            }
             let (id, victims) = match fitting {
                 Some(id) => (id, Vec::new()),
                 None if is_starving => (round.overtaken_on(&ranker, unit)?, Vec::new()),
@@ -281,8 +285,12 @@ impl<'a> Round<'a> {
                 round.scheduler.stale.tasks.insert(TaskId(task));
                 round.scheduler.fleet.set_attempt(task, Some((id, Resident { is_ending: true, ..victim })));
             }
-            Some(claim)
+            Some(Some(claim))
         })?;
+        let claims: Vec<Claim> = claims.into_iter().flatten().collect();
+        if claims.is_empty() {
+            return Err(0);
+        }
         // What a victim frees beyond the claim may do for another task.
         let freed: BTreeSet<u64> = claims.iter().filter(|it| !it.victims.is_empty()).map(|it| it.worker).collect();
         if let Some(offer) = self.scheduler.fleet.offer(freed.iter().copied()) {
@@ -294,11 +302,11 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// Whether each task of a unit has a claim on a worker where it is going to fit.
+    /// Whether each task of a unit has a claim or a reservation on a worker where it is going to fit.
     fn claims_hold(&self, unit: &[Task]) -> bool {
         let fleet = &self.scheduler.fleet;
         unit.iter().all(|task| {
-            let Some(worker) = fleet.worker(task.claimed_on) else { return false };
+            let Some(worker) = fleet.worker(scheduling::held_on(task)) else { return false };
             let is_starving = worker.holds.iter().any(|hold| hold.task == task.id && hold.cause() == Cause::Starvation);
             let leaves = |it: &&Resident| it.is_ending || is_starving && self.has_overtaken(it, task);
             let later = victims::without(worker, fleet.residents(worker.id).iter().filter(leaves));
