@@ -5,12 +5,17 @@ use std::time::Duration;
 
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{JobSpec, JobStep, Port, PutJob, Service, SubmitWith, TaskOptions, TaskSpec};
+use cairn_model::proto::v1::{
+    AddDeploymentRequest, JobSpec, JobStep, Port, PutJob, Service, SubmitWith, TaskOptions, TaskSpec,
+};
 use cairn_node::{NodeBuilder, Origin, Role};
 use cairn_sdk::client::Client;
 
 use super::{Simulation, simulate};
+use crate::host::timer::timeout;
+use crate::host::work::Speed;
 use crate::host::world::Host;
+use crate::load::objects::drill::{self, Health};
 
 impl Simulation {
     pub(super) async fn add_worker(&self) -> Arc<Host> {
@@ -175,6 +180,23 @@ fn a_held_lease_outlasts_a_frozen_leader() {
                 lost = lease.keep() => panic!("{lost}"),
                 () = freezes => {}
             }
+        })
+    });
+}
+
+#[test]
+fn a_member_whose_state_lags_gets_no_calls_of_deployments() {
+    simulate(0..2, |sim| {
+        sim.clone().run(|client| async move {
+            let url = drill::start_program(&sim.0.world, &Arc::default(), Health::Good);
+            client.add_deployment(AddDeploymentRequest { url, ..AddDeploymentRequest::default() }).await.unwrap();
+            sim.wait(5).await;
+            sim.0.members[2].work.set_speed(Speed { command: Duration::from_secs(60), ..Speed::USUAL });
+            sim.wait(10).await;
+            let handler = client.handler(drill::SERVICE, "", "run");
+            let calls = futures_util::future::join_all((0..20).map(|_| handler.call::<u64>(&())));
+            let results = timeout(Duration::from_secs(20), calls).await.expect("a call waits for the slow member");
+            assert!(results.iter().all(|it| matches!(it, Ok(Ok(0)))), "{results:?}");
         })
     });
 }

@@ -15,17 +15,18 @@ use super::deployer::{program, serve};
 use super::sdk::Program;
 use crate::cluster::Cluster;
 use crate::host::timer::sleep;
+use crate::host::world::World;
 use crate::load::http::exchange;
 use crate::oracle::objects::Ledger;
 use crate::oracle::timers::{NOT_EARLY, Timers};
 
-pub(super) const SERVICE: &str = "Drill";
+pub(crate) const SERVICE: &str = "Drill";
 const PAUSE_MS: u64 = 6_000;
 const POLL: Duration = Duration::from_millis(500);
 const OBEYS: &str = "a call obeys its operator";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Health {
+pub(crate) enum Health {
     Good,
     Broken,
 }
@@ -36,6 +37,13 @@ pub(super) fn service() -> Value {
         "name": SERVICE, "ty": "SERVICE", "handlers": [{ "name": "run" }], "journalRetention": 7 * 86_400_000,
         "retryPolicyInitialInterval": PAUSE_MS, "retryPolicyMaxInterval": PAUSE_MS, "retryPolicyMaxAttempts": 1_000_000,
     })
+}
+
+/// Serves it on a new host, and returns the URL.
+pub(crate) fn start_program(world: &Arc<World>, ledger: &Arc<Ledger>, health: Health) -> String {
+    let host = world.host();
+    serve(&host, host.address(0), Program { drill: Some(health), ..program(&world.rng, SERVICE, ledger) });
+    format!("http://{}", host.address(0))
 }
 
 pub(super) struct Drill {
@@ -56,7 +64,8 @@ fn has_ended(run: &Run) -> bool {
 
 impl Drill {
     pub(super) async fn run(mut self) {
-        let [good, broken] = [Health::Good, Health::Broken].map(|health| self.start_program(health));
+        let [good, broken] = [Health::Good, Health::Broken]
+            .map(|health| json!({ "uri": start_program(&self.cluster.world, &self.ledger, health) }));
         let deployment = self.insist("/deployments", &good, "id").await;
         self.insist("/deployments", &broken, "id").await;
         self.insist("/deployments", &good, "id").await;
@@ -84,17 +93,6 @@ impl Drill {
         if (ended.state() == RunState::Succeeded) != moves {
             self.ledger.violations.add(OBEYS, format!("after {verb}: {ended:?}"));
         }
-    }
-
-    /// Returns the body that registers it.
-    fn start_program(&self, health: Health) -> Value {
-        let host = self.cluster.world.host();
-        serve(
-            &host,
-            host.address(0),
-            Program { drill: Some(health), ..program(&self.cluster.world.rng, SERVICE, &self.ledger) },
-        );
-        json!({ "uri": format!("http://{}", host.address(0)) })
     }
 
     async fn request(&mut self, method: &str, path: &str, body: &Value) -> Option<Value> {

@@ -2,7 +2,7 @@
 //! in a deployment, which is killed and updated, and in Rust hosts, which are killed. `oracle/objects` judges them.
 
 mod deployer;
-mod drill;
+pub(crate) mod drill;
 mod hosted;
 pub mod script;
 mod sdk;

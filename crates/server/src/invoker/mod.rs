@@ -155,6 +155,12 @@ impl Host {
         }
     }
 
+    /// Takes or renews the lease once this member's state is up to date. A member that lags would get runs and not see them.
+    async fn renew(&self, keep: &KeepHost) -> Option<reply::Kind> {
+        self.server.read_barrier(self.server.io.clock.now() + HOST_LEASE).await.ok()?;
+        self.execute(Kind::KeepHost(keep.clone())).await
+    }
+
     /// Makes an attempt, and returns when this member's own state shows its end: an earlier state would ask for it again.
     async fn attempt(&self, site: &Site, run: &Run, changed: &Notify) -> Result<(), Fault> {
         match self.is_stopping() {
@@ -186,7 +192,7 @@ impl Host {
         loop {
             if object::counters(&server.reader.shared_view()?.0).deployments_added > 0 {
                 // After a conflict, the first renewal fails, and another id is drawn.
-                if self.execute(Kind::KeepHost(keep.clone())).await.is_some() {
+                if self.renew(&keep).await.is_some() {
                     return Ok(());
                 }
                 server.io.clock.sleep(TICK).await;
@@ -204,7 +210,7 @@ impl Host {
         loop {
             clock.sleep_until(next).await;
             next = clock.now() + HOST_RENEWAL;
-            if let Some(reply::Kind::Rejection(_)) = self.execute(Kind::KeepHost(keep.clone())).await {
+            if let Some(reply::Kind::Rejection(_)) = self.renew(&keep).await {
                 return tracing::info!("the invoker has lost its lease, and registers again");
             }
         }
