@@ -54,6 +54,22 @@ fn a_bad_deploy_is_rolled_back_and_after_a_good_one_the_actors_spread_out() {
 }
 
 #[test]
+fn a_version_that_cannot_activate_a_kind_is_rolled_back_without_any_traffic() {
+    simulate(0..3, |sim| async move {
+        let mut nodes = [sim.node("a", version(&Log::default(), true)).await];
+        for number in 0..4 {
+            ask(&nodes[0], &format!("cart/{number}"), Do::Add(1)).await.unwrap();
+        }
+        sim.sleep(seconds(1)).await;
+        let bad = |system: System| async move {
+            system.register_kind("cart", |_| async { Err::<Probe, _>(ActorError::new("no database")) }).await
+        };
+        assert!(sim.deploy(&mut nodes, bad).await.unwrap_err().contains("no database"));
+        assert_eq!(activations(&nodes).await, [4]);
+    });
+}
+
+#[test]
 fn a_kind_whose_nodes_are_all_unready_is_still_served() {
     on_a_node(|system, log| async move {
         shop(system.clone(), log, false).await.unwrap();
