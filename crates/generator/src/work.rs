@@ -111,6 +111,7 @@ pub(crate) fn register(it: &Source<'_, '_>) -> RegisterWorker {
         volumes: it.rarely(3, || vec![volume(it).name]),
         counted: gpus(2),
         is_disk_full: it.one_in(12),
+        is_disk_short: it.one_in(12),
     }
 }
 

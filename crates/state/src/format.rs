@@ -128,7 +128,10 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
         Some(Kind::SetWorkerStatus(set)) => set.moves_volumes = false,
         Some(
             Kind::RegisterWorker(register) | Kind::RenewWorker(v1::RenewWorker { registered: Some(register), .. }),
-        ) => register.is_disk_full = false,
+        ) => {
+            register.is_disk_full = false;
+            register.is_disk_short = false;
+        }
         Some(Kind::OrderVolume(request)) => request.order.iter_mut().for_each(|order| order.is_of_drain = false),
         Some(Kind::ReportVolumes(report)) => {
             report.volumes.iter_mut().flat_map(|it| &mut it.manifest).for_each(|manifest| manifest.owner.clear())

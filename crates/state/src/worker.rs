@@ -241,8 +241,17 @@ pub(crate) fn renew_many(apply: &mut Apply<'_>, request: &v1::RenewWorkers) -> R
 /// Whether a renewal can go into `RenewWorkers`: it would store nothing but its time and number, and its reply would
 /// name no volume to discard.
 pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker) -> bool {
-    let Some(v1::RegisterWorker { worker: _, capacity, features, life, understands, volumes, counted, is_disk_full }) =
-        &renew.registered
+    let Some(v1::RegisterWorker {
+        worker: _,
+        capacity,
+        features,
+        life,
+        understands,
+        volumes,
+        counted,
+        is_disk_full,
+        is_disk_short,
+    }) = &renew.registered
     else {
         return false;
     };
@@ -250,6 +259,7 @@ pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker) -> bool {
         && (capacity, life, understands) == (&worker.capacity, &worker.life, &worker.understands)
         && (features, volumes, counted) == (&worker.features, &worker.volumes, &worker.counted)
         && *is_disk_full == worker.is_disk_full
+        && *is_disk_short == worker.is_disk_short
         && worker.discard.is_empty()
         && (worker.understands >= task::VOLUMES || volumes.is_empty())
 }
@@ -259,6 +269,7 @@ fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
     worker.capacity = register.capacity;
     worker.features = register.features.clone();
     worker.is_disk_full = register.is_disk_full;
+    worker.is_disk_short = register.is_disk_short;
     if apply.has(format::BOUNDED) {
         worker.life = register.life;
     }

@@ -143,7 +143,8 @@ impl Shared {
         let (capacity, life) = (Some(self.offer.capacity(self.config.capacity, machine)), self.life);
         let understands = if self.volumes.is_some() { UNDERSTANDS } else { task::SERVICES };
         let (counted, is_disk_full) = (self.offer.counted(), launcher.is_some_and(|launcher| launcher.is_disk_full()));
-        RegisterWorker { worker, capacity, features, life, understands, volumes, counted, is_disk_full }
+        let is_disk_short = launcher.is_some_and(|launcher| launcher.is_disk_short());
+        RegisterWorker { worker, capacity, features, life, understands, volumes, counted, is_disk_full, is_disk_short }
     }
 
     fn take_lease(&self, new: Lease) {

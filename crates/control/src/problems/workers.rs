@@ -7,12 +7,18 @@ use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::WORKER_LEASE;
 use cairn_model::problems::{Kind, Problem, RUNBOOKS, Scope, Subject};
-use cairn_model::proto::v1::{Head, Member, MemberRole, WorkerStatus};
+use cairn_model::proto::v1::{Head, Member, MemberRole, Worker, WorkerStatus};
+use cairn_model::rules::scheduling::label;
 use cairn_model::time::ClusterTime;
 use cairn_state::table::View;
 use cairn_state::{member, namespace, task, volume, worker};
 
 use super::Findings;
+
+/// Operators know a machine by its name, whose number need not be the id.
+fn title(worker: &Worker) -> String {
+    label(worker, "name").map_or(worker.id.to_string(), |name| format!("{} ({name})", worker.id))
+}
 
 pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Result<(), Fault> {
     // Leases stand still without a leader.
@@ -24,7 +30,7 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
         let is_server = member::is_server(&row);
         findings.count(Subject::Member, Scope::Cluster, is_server.into());
         findings.count(Subject::Worker, Scope::Cluster, (is_worker_only || is_server && worker.is_some()).into());
-        let what = match worker {
+        let what = match &worker {
             _ if !is_worker_only => continue,
             None => "has joined, and has not registered",
             // An operator has taken it out of service.
@@ -36,21 +42,24 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
         let Member { id, address, .. } = row;
         listed.insert(NodeId(id));
         let text = format!(
-            "Worker {id} at {address} {what}. Start it, or remove it: cairn cluster remove {id}; see {RUNBOOKS}#replace-a-worker"
+            "Worker {} at {address} {what}. Start it, or remove it: cairn cluster remove {id}; see {RUNBOOKS}#replace-a-worker",
+            worker.as_ref().map_or(id.to_string(), title)
         );
         findings.problems.push(Problem::new(Kind::WorkerOffline, Subject::Worker, id, text));
     }
     for worker in worker::of_members(rows)?.into_iter().filter(|it| it.status() != WorkerStatus::Offline) {
-        if worker.is_disk_full {
-            let text = format!(
-                "Worker {} has a full disk, and gets no new tasks. Free space in its data directory.",
-                worker.id
-            );
+        if worker.is_disk_full || worker.is_disk_short {
+            let state = match worker.is_disk_full {
+                true => "has a full disk, and gets no new tasks",
+                false => "has under 1 GiB free, and cannot receive images, artifacts or volumes",
+            };
+            let text = format!("Worker {} {state}. Free space in its data directory.", title(&worker));
             findings.problems.push(Problem::new(Kind::DiskShort, Subject::Worker, worker.id, text));
         }
         for volume in if worker.drain_id > 0 { volume::drain::stuck(rows, worker.id)? } else { Vec::new() } {
             let why = volume.departure.as_ref().map_or("", |departure| &departure.why);
-            let text = format!("The drain of worker {} cannot move the volume of {}: {why}", worker.id, volume.owner());
+            let text =
+                format!("The drain of worker {} cannot move the volume of {}: {why}", title(&worker), volume.owner());
             let subject = if volume.place.is_some() { Subject::Job } else { Subject::Vm };
             let scope = Scope::Namespace(namespace::of(&volume.job).into());
             findings
@@ -66,7 +75,8 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
         {
             let left = task::current(&task).map_or(0, |it| it.lost_from_ms.saturating_sub(now.0)).div_ceil(60_000);
             let text = format!(
-                "Worker {id} is offline. Task {} may still run there, and keeps its name for {left} more minutes",
+                "Worker {} is offline. Task {} may still run there, and keeps its name for {left} more minutes",
+                title(&worker),
                 task.id
             );
             findings.problems.push(Problem::new(Kind::WorkerOffline, Subject::Worker, id, text));

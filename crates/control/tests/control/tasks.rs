@@ -304,6 +304,7 @@ impl Driver {
                     let (capacity, features) = (resources(*cpu, *memory), features(*feature));
                     self.apply(Kind::RegisterWorker(v1::RegisterWorker {
                         is_disk_full: false,
+                        is_disk_short: false,
                         worker: *worker,
                         capacity,
                         features,
@@ -426,6 +427,7 @@ fn register(features: &[&str]) -> Kind {
     let features = features.iter().map(|name| (*name).to_string()).collect();
     Kind::RegisterWorker(v1::RegisterWorker {
         is_disk_full: false,
+        is_disk_short: false,
         worker: 1,
         capacity,
         features,

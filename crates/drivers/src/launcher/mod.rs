@@ -52,7 +52,7 @@ use crate::attempt::{
 use crate::driver::Machine;
 use crate::overlay::Bridges;
 use crate::shim::cgroup::{self, Bounds};
-use crate::storage::blobs::BlobDir;
+use crate::storage::blobs::{BlobDir, space};
 use crate::storage::prepared::PreparedDir;
 use crate::storage::removal::remove_all;
 use crate::storage::volumes::{DATA, VolumeDir};
@@ -396,6 +396,10 @@ impl Shims {
 impl Launcher for Shims {
     fn resources(&self) -> Resources {
         resources::measure(&self.dir)
+    }
+
+    fn is_disk_short(&self) -> bool {
+        space(&self.dir).is_ok_and(|(free, least)| free < least)
     }
 
     fn is_disk_full(&self) -> bool {

@@ -2,12 +2,12 @@
 //! No quota bounds their files, so this watches the free space, and measures the attempt only while that is short.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use std::{fs, io};
 
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 
 use super::descendants;
 use crate::attempt::{SCRATCH, WORK};
-use crate::storage::blobs::SPARE;
+use crate::storage::blobs::space;
 use crate::storage::prepared::measure;
 
 /// What a container may write outside its volumes, however full the disk is.
@@ -67,13 +67,4 @@ fn deleted_bytes(program: Pid) -> u64 {
     let files = descriptors.map(|entry| entry.path()).filter(is_on_disk).flat_map(fs::metadata);
     let sizes = files.filter(|it| it.nlink() == 0).map(|it| ((it.dev(), it.ino()), it.blocks() * 512));
     BTreeMap::from_iter(sizes).values().sum()
-}
-
-/// The free bytes of a file system, and those below which it is short.
-#[allow(clippy::unnecessary_cast)] // the fields are narrower on other targets
-fn space(dir: &Path) -> io::Result<(u64, u64)> {
-    let disk = nix::sys::statvfs::statvfs(dir)?;
-    let [free, all] =
-        [disk.blocks_available(), disk.blocks()].map(|blocks| blocks as u64 * disk.fragment_size() as u64);
-    Ok((free, SPARE.min(all / 2)))
 }

@@ -24,7 +24,7 @@ use super::raw::RAW_DISK;
 use super::volumes::DISK;
 
 /// The free space that must remain after a blob or a volume is received, in bytes.
-pub(crate) const SPARE: u64 = 1 << 30;
+const SPARE: u64 = 1 << 30;
 
 /// The directory of the blobs in a data directory.
 pub(super) const FILES: &str = "files";
@@ -44,20 +44,23 @@ pub(super) fn plain(name: &str) -> io::Result<&str> {
     volume::check_name(name).map(|()| name).map_err(invalid)
 }
 
-fn free_bytes(dir: &Path) -> io::Result<u64> {
+/// The free bytes of a file system, and those below which it is short.
+#[allow(clippy::unnecessary_cast)] // the fields are narrower on other targets
+pub(crate) fn space(dir: &Path) -> io::Result<(u64, u64)> {
     let disk = nix::sys::statvfs::statvfs(dir)?;
-    #[allow(clippy::unnecessary_cast)] // the fields are narrower on other targets
-    Ok(disk.blocks_available() as u64 * disk.fragment_size() as u64)
+    let [free, all] =
+        [disk.blocks_available(), disk.blocks()].map(|blocks| blocks as u64 * disk.fragment_size() as u64);
+    Ok((free, SPARE.min(all / 2)))
 }
 
 /// How much the file system of `dir` lacks to take `bytes` more.
 pub(super) fn lacking_bytes(dir: &Path, bytes: u64) -> io::Result<u64> {
-    Ok(bytes.saturating_add(SPARE).saturating_sub(free_bytes(dir)?))
+    Ok(bytes.saturating_add(SPARE).saturating_sub(space(dir)?.0))
 }
 
 /// Checks that the file system of `dir` has room for `bytes` more.
 pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
-    let free = free_bytes(dir)?;
+    let free = space(dir)?.0;
     if bytes.saturating_add(SPARE) > free {
         let text = format!(
             "it needs {} MiB, and {} MiB are free; {} MiB must stay free",

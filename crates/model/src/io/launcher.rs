@@ -288,6 +288,11 @@ pub trait Launcher: Send + Sync + 'static {
     /// The machine's detected resources.
     fn resources(&self) -> Resources;
 
+    /// Whether the disk of attempts has too little space left to receive an image, an artifact or a volume.
+    fn is_disk_short(&self) -> bool {
+        false
+    }
+
     /// Whether the disk of attempts has so little space left that new ones would fail.
     fn is_disk_full(&self) -> bool {
         false
