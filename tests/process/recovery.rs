@@ -119,6 +119,31 @@ fn a_salvage_uses_the_file_that_is_whole_and_loses_nothing_unasked() {
 }
 
 #[test]
+fn a_damaged_state_that_the_log_cannot_replace_is_named_and_left_as_it_is() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let mut node =
+        Running::member(dir, "n1", "127.0.0.1:0", &["--bootstrap", "--role", "server", "--log-entries", "10"]);
+    for _ in 0..60 {
+        assert!(node.kv(&["put", "kept", "yes"]).status.success());
+    }
+    node.signal("-TERM");
+    node.child.wait().unwrap();
+    let state = dir.join("n1/state-0.redb");
+    let whole = fs::read(&state).unwrap();
+    let with_header = |byte| [&[byte; 512], &whole[512..]].concat();
+    for bytes in [with_header(0), with_header(7), whole[..8192].to_vec(), Vec::new()] {
+        fs::write(&state, &bytes).unwrap();
+        for line in ["start --listen 127.0.0.1:0", "snapshot salvage out", "snapshot salvage out --state-only"] {
+            let said = exits(Some(1), dir, &format!("{line} --data-dir n1"));
+            assert!(said.contains("is damaged") && said.contains("cairn reset"), "{line}: {said}");
+        }
+        // redb notes in a valid header that the file was opened.
+        assert!(fs::read(&state).unwrap().get(512..) == bytes.get(512..));
+    }
+}
+
+#[test]
 fn a_damaged_job_is_named_and_deleted_while_all_else_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

@@ -15,7 +15,7 @@ use cairn_model::rules::auth::principal;
 use cairn_model::time::ClusterTime;
 use cairn_raft::log::Log;
 use cairn_state::check::{self, Report};
-use cairn_state::machine::{State, index_of_file, without_keys};
+use cairn_state::machine::{State, check_written, index_of_file, without_keys};
 use cairn_state::progress::Position;
 use cairn_state::{backup, format, snapshot};
 use prost::Message as _;
@@ -114,7 +114,9 @@ impl Salvage {
         let names = copy.list().context(|| format!("list {}", copy.describe()))?;
         // A later file is that of an interrupted install, which may be partial.
         let installed = names.iter().filter_map(|name| index_of_file(name)).min();
-        let state = State::open(copy.clone(), installed.ok_or_else(|| Fault::new("it has no state file"))?)?;
+        let installed = installed.ok_or_else(|| Fault::new("it has no state file"))?;
+        check_written(&**copy, installed)?;
+        let state = State::open(copy.clone(), installed)?;
         let cluster = open_log(copy).map_or(ClusterId(0), |(_, cluster)| cluster);
         Ok(Self { cluster, state, entries: Vec::new() })
     }

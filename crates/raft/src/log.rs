@@ -121,6 +121,14 @@ impl Log {
         row.map_or(Ok(Index(0)), |bytes| words(INSTALLED, bytes).map(|[index]| Index(index)))
     }
 
+    /// Whether entries were dropped, which only the state has now.
+    ///
+    /// # Errors
+    /// The journal is corrupt.
+    pub fn is_compacted(&self) -> Result<bool, Fault> {
+        Ok(compacted(&self.journal)?.0 > Index(0))
+    }
+
     /// The cluster's reply to this member's join request; `None` before it has joined.
     ///
     /// # Errors

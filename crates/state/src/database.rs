@@ -1,5 +1,6 @@
 //! The state's database files: their names, and the checks when one is opened.
 
+use std::io::ErrorKind::{InvalidData, UnexpectedEof};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,6 +16,8 @@ use crate::format;
 
 /// The name prefix of state files.
 pub(crate) const STATE_PREFIX: &str = "state-";
+
+const REMEDY: &str = "Remove this member, run `cairn reset`, and join again; without other members, restore a backup";
 
 pub(crate) const HEAD: TableDefinition<'static, (), &[u8]> = TableDefinition::new("head");
 
@@ -52,6 +55,28 @@ pub(crate) fn remove_file(disk: &dyn Disk, name: &str) -> Result<(), Fault> {
     Ok(())
 }
 
+/// Checks that a state file exists and has a header. Opening would otherwise replace it with an empty state.
+///
+/// # Errors
+/// It is missing or damaged, or the disk has failed.
+pub fn check_written(disk: &dyn Disk, installed: Index) -> Result<(), Fault> {
+    let name = file_name(installed);
+    let what = || format!("read {name} in {}", disk.describe());
+    if !disk.list().context(what)?.contains(&name) {
+        return Err(Fault::new(format!("{name} is missing in {}: was it removed? {REMEDY}", disk.describe())));
+    }
+    let file = disk.open(&name).context(what)?;
+    let mut first = [0];
+    if file.len().context(what)? > 0 {
+        file.read(0, &mut first).context(what)?;
+    }
+    if first == [0] { Err(damaged(disk, &name, "it has no header")) } else { Ok(()) }
+}
+
+pub(crate) fn damaged(disk: &dyn Disk, name: &str, why: impl std::fmt::Display) -> Fault {
+    Fault::new(format!("{name} in {} is damaged: {why}. {REMEDY}", disk.describe()))
+}
+
 pub(crate) fn open_database(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
     open_as_left(disk, name).map(|(db, _)| db)
 }
@@ -67,7 +92,13 @@ fn open_as_left(disk: &dyn Disk, name: &str) -> Result<(Database, bool), Fault> 
     builder.set_cache_size(STATE_CACHE_BYTES);
     let note = repaired.clone();
     builder.set_repair_callback(move |_| note.store(true, Ordering::Relaxed));
-    let db = builder.create_with_backend(backend).context(what)?;
+    let db = builder.create_with_backend(backend).map_err(|error| match error {
+        DatabaseError::Storage(StorageError::Corrupted(why)) => damaged(disk, name, why),
+        DatabaseError::Storage(StorageError::Io(why)) if matches!(why.kind(), InvalidData | UnexpectedEof) => {
+            damaged(disk, name, why)
+        }
+        other => Fault::because(what(), other),
+    })?;
     let repaired = repaired.load(Ordering::Relaxed);
     sometimes!(repaired, "a state was opened that had not been closed");
     sometimes!(!repaired && !is_new, "a state was opened that had been closed");
@@ -91,9 +122,7 @@ pub(crate) fn open_checked(disk: &dyn Disk, name: &str) -> Result<Database, Faul
             sometimes!("a state that had been closed was found to have rotted");
             // Closing it would write to it.
             std::mem::forget(db);
-            let place = disk.describe();
-            let what = format!("{name} in {place} is damaged; remove this member, run `cairn reset`, and join again");
-            Err(Fault::because(what, why))
+            Err(damaged(disk, name, why))
         }
         Err(error) => Err(error).context(|| format!("check {name} in {}", disk.describe())),
     }

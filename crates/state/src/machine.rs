@@ -24,8 +24,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::auth::Auth;
 use crate::budget::Budget;
 use crate::damage::{self, Found};
-use crate::database::{HEAD, STATE_PREFIX, open_checked, open_database, read_head};
-pub use crate::database::{file_bytes, file_name, index_of_file};
+use crate::database::{HEAD, STATE_PREFIX, damaged, open_checked, open_database, read_head};
+pub use crate::database::{check_written, file_bytes, file_name, index_of_file};
 use crate::defragment::{Changes, Defragmenter, NEW_FILE, Noted, Notes, copy_changes, not_written};
 use crate::digests::Digests;
 use crate::executor::Registry;
@@ -153,7 +153,9 @@ impl State {
     pub fn open_upto(disk: Arc<dyn Disk>, installed: Index, newest: u32) -> Result<Self, Fault> {
         let name = file_name(installed);
         let what = || format!("open {name} in {}", disk.describe());
-        Self::check_there(&*disk, installed, &name)?;
+        if installed > Index(0) {
+            check_written(&*disk, installed)?;
+        }
         for other in disk.list().context(what)? {
             if other.starts_with(STATE_PREFIX) && other != name {
                 disk.remove(&other).context(what)?;
@@ -169,11 +171,7 @@ impl State {
             sometimes!("the rows of a state were not those that its digest counts");
             // Closing the database would write to it, and destroy evidence.
             std::mem::forget(layers);
-            let disk = disk.describe();
-            return Err(Fault::new(format!(
-                "{name} in {disk} is damaged: its rows do not match its digest. Remove this member, run \
-                 `cairn reset`, and join again"
-            )));
+            return Err(damaged(&*disk, &name, "its rows do not match its digest"));
         }
 
         let durable = Index(head.applied_index);
@@ -224,13 +222,6 @@ impl State {
         executor::last_upgrade(&self.head)
     }
 
-    /// Checks that an installed snapshot's file exists. Opening would otherwise silently create an empty state.
-    fn check_there(disk: &dyn Disk, installed: Index, name: &str) -> Result<(), Fault> {
-        let missing = || Fault::new(format!("{name} is missing in {}: was it removed?", disk.describe()));
-        let names = disk.list().context(|| format!("find {name}"))?;
-        (installed == Index(0) || names.iter().any(|other| other == name)).then_some(()).ok_or_else(missing)
-    }
-
     fn load(disk: &dyn Disk, name: &str, db: &Database, newest: u32) -> Result<v1::Head, Fault> {
         let what = || format!("read {name} in {}", disk.describe());
         let txn = db.begin_write().context(what)?;
@@ -253,7 +244,9 @@ impl State {
     /// The database cannot be opened or is not of that index; this member must stop.
     pub fn install(&mut self, index: Index) -> Result<(), Fault> {
         let name = file_name(index);
-        Self::check_there(&*self.disk, index, &name)?;
+        if index > Index(0) {
+            check_written(&*self.disk, index)?;
+        }
         let db = open_database(&*self.disk, &name)?;
         let head = Self::load(&*self.disk, &name, &db, self.newest)?;
         if head.applied_index != index.0 {
