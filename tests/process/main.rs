@@ -109,6 +109,12 @@ fn one_node_keeps_what_it_acknowledged_and_stops_in_order() {
     ]);
     let bench: Value = serde_json::from_slice(&bench.stdout).unwrap();
     assert!(bench["per_second"].as_f64().unwrap() > 0.0 && bench["failures"] == 0, "{bench}");
+    assert!(
+        run(&["bench", "get", "--endpoints", &node.address, "--seconds", "1", "--disk", disk, "--value-bytes", "3"])
+            .status
+            .success()
+    );
+    assert_eq!(text(&node.kv(&["get", "bench/9999"]).stdout).trim(), "xxx");
     assert!(node.kv(&["delete", "bench/"]).status.success());
     let missing = run(&["dev", "--listen", &node.address, "--data-dir", dir.path().join("other").to_str().unwrap()]);
     assert_eq!(missing.status.code(), Some(1));

@@ -301,7 +301,7 @@ pub enum ClientCommand {
     },
     /// Measure the throughput and latency of a cluster
     ///
-    /// The result stands beside the time of a durable 4 KiB write to the local disk. The command leaves the key bench and up to 10,000 keys
+    /// The result stands beside the time of a durable 4 KiB write to the local disk. The command leaves up to 10,000 keys
     /// under bench/ in the cluster.
     #[command(
         after_help = "Examples:\n  cairn bench put --clients 1\n  cairn bench put --clients 256 --connections 16 -o json"

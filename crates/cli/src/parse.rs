@@ -120,7 +120,8 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
             return "This needs write permission for the run, and deploy in its namespace; see: cairn auth whoami"
                 .into();
         }
-        ("kv" | "lease" | "lock" | "elect" | "workflow" | "bench", _) => {
+        ("bench", _) => return "This needs read and write permission for the prefix bench/".into(),
+        ("kv" | "lease" | "lock" | "elect" | "workflow", _) => {
             return "This needs permission for its keys; see: cairn auth whoami, and cairn auth role get ROLE".into();
         }
         ("object", _) => {

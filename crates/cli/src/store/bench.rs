@@ -9,6 +9,7 @@ use cairn_model::io::Clock;
 use cairn_model::time::Monotonic;
 use cairn_sdk::client::{Client, ClientError};
 use clap::{Args, ValueEnum};
+use futures_util::{TryStreamExt as _, stream};
 use serde_json::json;
 
 use crate::units::whole;
@@ -16,6 +17,11 @@ use crate::{Connection, Failure, Output, output};
 
 /// Durable writes that are timed for the baseline.
 const SYNCS: usize = 200;
+const KEYS: u64 = 10_000;
+/// Bounds the values that are written for a load of reads.
+const READ_BYTES_MAX: u64 = 32 << 20;
+/// An operation that takes this long is reported, because percentiles hide an outage.
+const STALL: Duration = Duration::from_secs(1);
 
 /// Options of the benchmark.
 #[derive(Args)]
@@ -43,7 +49,7 @@ pub struct Load {
 enum Operation {
     /// Write to 10,000 keys under bench/
     Put,
-    /// Read these keys linearizably
+    /// Write these keys, up to 32 MiB of them, and then read them linearizably
     Get,
 }
 
@@ -66,6 +72,7 @@ impl Load {
         for client in &shared {
             client.put(b"bench/", b"", None).await?;
         }
+        let keys = self.prepare(&shared[0]).await?;
         let tally = Arc::new(Mutex::new(Tally::default()));
         let until = io.clock.now() + Duration::from_secs(self.seconds);
         let (done, mut all_done) = tokio::sync::mpsc::channel::<()>(1);
@@ -75,7 +82,7 @@ impl Load {
                 let (operation, value) = (self.operation, vec![b'x'; self.value_bytes as usize]);
                 let (clock, tally, done) = (io.clock.clone(), tally.clone(), done.clone());
                 let work = async move {
-                    let own = load(&*clock, &client, operation, u64::from(number), &value, until).await;
+                    let own = load(&*clock, &client, operation, keys_of(number, keys), &value, until).await;
                     let mut all = tally.lock().expect("no code panics while it holds the tally");
                     all.latencies.extend(own.latencies);
                     all.failures += own.failures;
@@ -92,6 +99,15 @@ impl Load {
         self.report(connection.output, tally, sync)
     }
 
+    /// Writes the keys that a load of reads needs, and returns how many keys the load uses.
+    async fn prepare(&self, client: &Client) -> Result<u64, ClientError> {
+        let Operation::Get = self.operation else { return Ok(KEYS) };
+        let count = KEYS.min(READ_BYTES_MAX / u64::from(self.value_bytes));
+        let value = &vec![b'x'; self.value_bytes as usize];
+        let put = |number| async move { client.put(key(number).as_bytes(), value, None).await.map(drop) };
+        stream::iter((0..count).map(Ok)).try_for_each_concurrent(count as usize / 16, put).await.map(|()| count)
+    }
+
     fn report(&self, as_what: Output, mut tally: Tally, sync: Duration) -> Result<(), Failure> {
         let times = &mut tally.latencies;
         if times.is_empty() {
@@ -100,12 +116,14 @@ impl Load {
         }
         let rate = times.len() as f64 / self.seconds as f64;
         let (p50, p99) = (percentile(times, 50), percentile(times, 99));
+        let longest = percentile(times, 100);
         let millis = |span: Duration| span.as_secs_f64() * 1_000.0;
         let ratio = p50.as_secs_f64() / sync.as_secs_f64();
         match as_what {
             Output::Json => output::json(&json!({
                 "clients": self.clients, "per_second": rate, "p50_ms": millis(p50), "p99_ms": millis(p99),
                 "failures": tally.failures, "disk_sync_p50_ms": millis(sync), "p50_to_disk_sync": ratio,
+                "max_ms": millis(longest),
             })),
             _ => {
                 let row = vec![
@@ -124,6 +142,9 @@ impl Load {
                 );
             }
         }
+        if longest >= STALL {
+            tell!("warning: the slowest operation took {longest:.1?}");
+        }
         if let Some(error) = tally.last_failure {
             tell!("the last failure: {error}");
         }
@@ -131,23 +152,29 @@ impl Load {
     }
 }
 
+fn key(number: u64) -> String {
+    format!("bench/{number:04}")
+}
+
+/// The endless keys of a client, scattered over the first `count`.
+fn keys_of(client: u32, count: u64) -> impl Iterator<Item = String> {
+    (1..).map(move |turn: u64| key((u64::from(client) * 7_919 + turn * 104_729) % count))
+}
+
 async fn load(
     clock: &dyn Clock,
     client: &Client,
     operation: Operation,
-    number: u64,
+    keys: impl Iterator<Item = String>,
     value: &[u8],
     until: Monotonic,
 ) -> Tally {
     let mut tally = Tally::default();
-    let mut count = 0;
-    loop {
+    for key in keys {
         let began = clock.now();
         if began >= until {
-            return tally;
+            break;
         }
-        count += 1;
-        let key = format!("bench/{:04}", (number * 7_919 + count * 104_729) % 10_000);
         let result = match operation {
             Operation::Put => client.put(key.as_bytes(), value, None).await.map(drop),
             Operation::Get => client.get(key.as_bytes()).await.map(drop),
@@ -160,6 +187,7 @@ async fn load(
             }
         }
     }
+    tally
 }
 
 /// The value below which `percent` of the values lie. Sorts them.
