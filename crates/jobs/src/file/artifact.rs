@@ -24,13 +24,13 @@ const UNSUPPORTED: [&str; 4] = [".tar.xz", ".txz", ".tar.bz2", ".7z"];
 pub struct ArtifactFile {
     /// File, directory or blob.
     pub path: Option<PathBuf>,
-    /// Address to download it from.
+    /// HTTP or HTTPS, with the system's CAs and the usual proxy variables.
     pub url: Option<String>,
-    /// Hash that it must have.
+    /// Hash that it must have. A URL is not downloaded if the cluster has that hash, so change both together.
     sha256: Option<String>,
-    /// Name on the worker.
+    /// Name on the worker. Default: its own, without an archive's ending.
     name: Option<String>,
-    /// Whether it is an archive to unpack. Default: by its ending.
+    /// Whether it is an archive. Default: by the endings `.tar`, `.tar.gz`, `.tgz`, `.tar.zst`, `.tzst` and `.zip`.
     unpack: Option<bool>,
     /// Whether a file may be executed. Default: as on this machine, and true for a URL or a blob.
     executable: Option<bool>,

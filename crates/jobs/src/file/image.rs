@@ -15,27 +15,32 @@ use super::blob;
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImageFile {
-    /// Reference such as "nginx:1.27", or a file such as "oci-archive:app.tar".
+    /// Reference with a tag or `@sha256:…`, or skopeo's `oci:DIR:TAG`, `oci-archive:FILE`, `docker-archive:FILE`,
+    /// `docker-daemon:NAME` or `containers-storage:NAME`. A digest that a job of the namespace has needs no registry. A
+    /// registry on loopback needs no TLS; for others see skopeo's `registries.conf`.
     pub name: String,
-    /// The key whose value is `USER:PASSWORD`.
+    /// Key with the value `USER:PASSWORD`, which is read with your permissions. Default: your `skopeo login` or `docker
+    /// login`, also from a credential store.
     pub credentials: Option<String>,
-    /// Replaces the image's entrypoint and command.
+    /// Replaces the image's entrypoint, and drops its command; `[]` for none.
     pub entrypoint: Option<Vec<String>>,
     /// USER or USER:GROUP. Default: the image's.
     pub user: Option<String>,
-    /// "linux/amd64" or "linux/arm64". Default: that of the command line's machine.
+    /// "linux/amd64" or "linux/arm64"; only such workers run it. Default: that of your machine.
     pub platform: Option<String>,
-    /// Whether an init process runs the program. Default: true.
+    /// With false, the program is process 1: it gets only the signals that it handles, and must reap orphans. Default:
+    /// true.
     init: Option<bool>,
     /// Only mounts can be written.
     #[serde(default)]
     read_only: bool,
-    /// Paths that get an empty file system in memory.
+    /// Paths that get an empty file system in memory, such as "/run:size=64m,uid=101".
     #[serde(default)]
     pub tmpfs: Vec<String>,
-    /// Capabilities to take away.
+    /// Capabilities that its root lacks, such as "CHOWN".
     #[serde(default)]
     drop_capabilities: Vec<String>,
+    /// What `job export` has recorded of the image. Remove it to pull again.
     pinned: Option<PinnedImage>,
     /// The name with its path resolved, if it has one.
     #[serde(skip)]

@@ -41,24 +41,25 @@ pub struct Draft {
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct JobKeys {
-    /// Name of the job: lower-case letters, digits or -.
+    /// Name of the job: 1 to 63 lower-case letters, digits or `-`.
     name: Option<String>,
-    /// Its namespace. Default: the selected one.
+    /// Its namespace. The file is refused while another is selected; `-n ''` selects none.
     namespace: Option<String>,
-    /// "once", "always" for a service, or a schedule such as "0 3 * * *". Default: "once", and for a VM "always".
+    /// "once", "always" for a service, or a schedule such as `0 3 * * *`. Default: "once", and for a VM "always".
     run: Option<String>,
     /// IANA time zone of the schedule. Default: UTC.
     timezone: String,
-    /// After scheduled times were missed: "run" once, or "skip". Default: "run".
+    /// After an outage: "run" for the latest missed time, if that is no older than a day, or "skip". Default: "run".
     missed: Option<String>,
     /// While the previous run has not ended: "skip" or "allow" the next. Default: "skip".
     overlap: Option<String>,
-    /// Jobs that `cairn apply` deploys before this one.
+    /// Jobs that `cairn apply` deploys first. Those in `volumes_of`, `affinity` and a template's `service()` come first
+    /// too, unless that makes a cycle.
     needs: Vec<String>,
     /// Steps by name, in place of one command.
     #[schemars(with = "BTreeMap<String, Step>")]
     step: Option<Table>,
-    /// Defaults for {var:NAME}.
+    /// Defaults for `{var:NAME}`.
     #[serde(rename = "var")]
     #[schemars(with = "BTreeMap<String, Either<String, Either<i64, bool>>>")]
     _var: Table,
@@ -69,11 +70,11 @@ pub(super) struct JobKeys {
 pub(super) struct StepKeys {
     /// Steps that must end before this one.
     after: Vec<String>,
-    /// Run when all of those are "done", or when one has "failed". Default: "done".
+    /// Run when all steps in `after` are "done", or when one has "failed". Default: "done".
     when: Option<String>,
     /// Workflow to start, in place of a command.
     workflow: Option<String>,
-    /// Input of that workflow.
+    /// Input of the workflow, which becomes JSON. Default: null.
     #[schemars(with = "serde_json::Value")]
     input: Option<Value>,
 }
@@ -82,7 +83,9 @@ pub(super) struct StepKeys {
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct StepTaskKeys {
-    /// Ports of a service: "http" for a free one, { http = 80 } for a fixed one.
+    /// "http" for a free port of the worker's `--service-ports` (20000-29999), `{ http = 80 }` for a fixed one, which
+    /// no other job on that worker can use. `guest = 22` forwards it into a VM, and `container = 80` into a container
+    /// with a network; 0 then means a free one.
     #[schemars(with = "ports::Written")]
     ports: Option<Value>,
     /// Health check of a service, or "image" for the image's own.

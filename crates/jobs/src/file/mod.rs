@@ -5,7 +5,8 @@
 //! ```
 //!
 //! Only the command line pins paths, URLs and registries' images. A server takes [blobs](blob) that are stored already,
-//! which is also how an export names them. The comments on the keys' fields are the texts of the [`schema()`].
+//! which is also how an export names them. The comments on the keys' fields are the texts of the [`schema()`],
+//! and of `docs/reference/job-file.md`.
 
 pub mod artifact;
 pub mod blob;
@@ -19,6 +20,8 @@ mod network;
 pub mod package;
 pub mod placement;
 mod ports;
+#[cfg(test)]
+mod reference;
 mod schema;
 mod service;
 pub mod task;

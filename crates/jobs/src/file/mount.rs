@@ -13,7 +13,12 @@ use serde::Deserialize;
 pub(super) enum Targets {
     Path(String),
     Several(Vec<Targets>),
-    Table { path: String, read_only: Option<bool> },
+    Table {
+        /// Where it appears.
+        path: String,
+        /// Whether writing is refused.
+        read_only: Option<bool>,
+    },
 }
 
 fn mount(name: &str, path: &str, is_read_only: Option<bool>) -> Mount {

@@ -11,11 +11,11 @@ use serde_json::Value;
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct NetworkFile {
-    /// Further names within the project.
+    /// Further names, for containers with the same `project`.
     aliases: Vec<String>,
-    /// Host name inside the container.
+    /// Host name inside the container. Default: `web-0` for `web/0`.
     hostname: String,
-    /// Names with fixed addresses.
+    /// Entries of its `/etc/hosts`; the address "gateway" is its worker.
     hosts: BTreeMap<String, String>,
 }
 

@@ -26,31 +26,34 @@ fn millis(
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct HealthFile {
-    /// Path that must answer with a status from 200 to 399.
+    /// Path that must answer with a status from 200 to 399, without TLS.
     http: Option<String>,
-    /// Text that the port must send first.
+    /// Text that the port must send first, such as "SSH-".
     banner: Option<String>,
-    /// Port that must accept a connection.
+    /// Port that must accept a connection. A VM needs a private network for this: otherwise QEMU accepts them all.
     #[schemars(with = "Either<String, u16>")]
     tcp: Option<String>,
-    /// Command that must exit with 0.
+    /// Command that must exit with 0. It has the instance's user and variables, and what it leaves running is killed.
     exec: Option<Vec<String>>,
-    /// Use the image's HEALTHCHECK.
+    /// Use the image's `HEALTHCHECK`, with its times and retries unless they are set here.
     image: bool,
-    /// With image: it may have none.
+    /// Accept an image without a `HEALTHCHECK`.
     optional: bool,
-    /// Failures in a row that make an instance unhealthy.
+    /// Failures in a row that make an instance unhealthy. Default: 3.
     retries: u32,
-    /// Port for http or banner. Default: the only one.
+    /// Port for `http` or `banner`. Default: the only one.
     #[schemars(with = "Either<String, u16>")]
     port: Option<String>,
-    /// Time between two checks.
+    /// Time between checks, from "100ms". Until the instance is first healthy it is half that, and at most 2 s.
+    /// Default: "2s".
     interval: Option<Amount>,
-    /// Time limit of one check.
+    /// Time limit of one check. Default: "5s".
     timeout: Option<Amount>,
-    /// Time after a start in which failures restart nothing.
+    /// Time after a start in which failures restart nothing. An update waits that much longer.
     start_period: Option<Amount>,
-    /// How long an instance may stay unhealthy before it is restarted, or "off".
+    /// How long an instance that was healthy may stay unhealthy before it is restarted with a backoff.
+    /// Default: "20s", and for a VM
+    /// "off".
     #[schemars(with = "Either<Amount, bool>")]
     restart_after: Option<Amount>,
 }
@@ -105,15 +108,18 @@ pub(super) fn read_health(value: Option<toml::Value>, has_image: bool) -> Result
 struct UpdateFile {
     /// Instances that are replaced at once. Default: 1.
     parallel: Option<Amount>,
-    /// Instances that are replaced before `cairn job promote`.
+    /// Instances after which the update waits for `cairn job promote` or `revert`. They take traffic. A job that was
+    /// not running has none, so `stop` and `start` promote a version.
     canary: Option<Amount>,
-    /// How long a new instance must stay healthy.
+    /// How long a new instance must stay healthy before its predecessor is stopped. If it is set, the next instance
+    /// waits for that, too; otherwise only for health.
+    /// It applies to restarts and reverts, but not to drains and rebalances. Default: "10s".
     min_healthy: Option<Amount>,
-    /// Time without progress after which the update is rolled back.
+    /// How long the update may go without starting a further instance. Default: "5m".
     deadline: Option<Amount>,
     /// Command that must succeed before the first new instance starts.
     before: Option<Vec<String>>,
-    /// Time limit of that command.
+    /// Time limit of that command. Default: the job's `timeout`, which also ends every instance.
     before_timeout: Option<Amount>,
 }
 
@@ -148,17 +154,19 @@ fn read_deployment(value: Option<toml::Value>) -> Result<String, Fault> {
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct ServiceKeys {
-    /// Instances of a service: a number, "all" for one on each worker, or { initial = 2 }. Default: 1.
+    /// Instances, 0 to 500. With "all", each worker that has the job's `features` and is large enough gets one, named
+    /// after its id. Stop the job to change between the two. Default: 1.
     #[schemars(with = "Either<Amount, InitialCount>")]
     count: Option<toml::Value>,
-    /// Label over whose values the instances are spread, such as "zone".
+    /// Label over whose values the instances are spread, such as "zone". Default: over workers.
     spread: String,
-    /// Where else their addresses are published: "dns", "traefik".
+    /// Where else addresses are published: "dns", "traefik".
     publish: Vec<String>,
     /// Routing rule for Traefik.
     rule: String,
-    /// An instance stops before its successor starts.
+    /// An instance never runs beside its replacement.
     exclusive: bool,
+    /// How a new version replaces the instances.
     update: Option<UpdateFile>,
     /// Port on which the instances serve durable objects and workflows.
     #[schemars(with = "String")]

@@ -29,32 +29,33 @@ const DEFAULT_MEMORY: u64 = 64 << 20;
 pub struct SpecFile {
     /// Name of the task.
     name: Option<String>,
-    /// The program and its arguments.
+    /// The program and its arguments. A relative path is looked up beside the file, then in the current directory. For
+    /// WebAssembly, only arguments; for a VM, the hypervisor with further arguments.
     command: Vec<String>,
-    /// Environment variables. {key:KEY} in a value is replaced by that key's value.
+    /// Environment variables. `{key:KEY}` is replaced by that key's value.
     #[schemars(with = "BTreeMap<String, Either<String, Either<f64, bool>>>")]
     pub env: BTreeMap<String, Value>,
     /// CPUs to reserve: 2, 0.5 or "500m". Default: "100m".
     cpu: Option<Amount>,
-    /// Memory to reserve. Default: "64Mi", and for a VM "512Mi".
+    /// Memory to reserve. A VM gets that much, and reserves 128 MiB more. Default: "64Mi", and for a VM "512Mi".
     memory: Option<Amount>,
     /// Disk space to reserve.
     disk: Option<Amount>,
-    /// Features that the worker must have.
+    /// Features or labels that the worker must have, such as "avx2" or "zone=a".
     features: Vec<String>,
     /// Time limit of each attempt.
     timeout: Option<Amount>,
     /// Retries after failed exits.
     retries: Option<u32>,
-    /// Time between the kill signal and SIGKILL. Default: "5s".
+    /// Time between the kill signal and SIGKILL, at most "10m". Default: "5s", and for a VM "60s".
     kill_grace: Option<Amount>,
     /// How long it runs on after its worker has lost the cluster.
     disconnect: Option<Amount>,
-    /// Signal that asks it to stop. Default: "TERM".
+    /// Signal that asks it to stop: TERM, INT, QUIT, HUP, USR1, USR2, WINCH, ABRT or KILL. Default: "TERM".
     pub kill_signal: Option<String>,
     /// Working directory. Default: a new one for each attempt.
     pub dir: Option<String>,
-    /// Unix user to run as.
+    /// Unix user to run as; the node must be root. Default: the task user, or the node's.
     pub run_as: Option<String>,
     /// Role of the token that each attempt gets.
     pub role: Option<String>,
@@ -66,7 +67,7 @@ pub struct SpecFile {
     pub cpu_max: Option<Amount>,
     /// Limit of processes and threads.
     pub pids_max: Option<u32>,
-    /// Files, directories or URLs to ship into the working directory.
+    /// Files for the working directory: paths, URLs, `URL#sha256=HASH`, or tables.
     #[schemars(with = "Vec<Either<String, ArtifactFile>>")]
     artifacts: Vec<Short<ArtifactFile>>,
     /// Container image to run.
@@ -75,30 +76,33 @@ pub struct SpecFile {
     /// WebAssembly program to run.
     #[schemars(with = "Either<String, WasmFile>")]
     wasm: Option<Short<WasmFile>>,
-    /// Where a container or a WebAssembly program sees each volume, artifact or template.
+    /// Where a container or WebAssembly program sees each volume, artifact or template: a path, a table, or a list of
+    /// those.
     mounts: BTreeMap<String, Targets>,
     /// Gives a container its own network.
     #[schemars(with = "Either<bool, network::NetworkFile>")]
     pub network: Option<Value>,
-    /// Project whose services it knows by their aliases.
+    /// The application that it belongs to, such as a Compose project.
     pub project: String,
     /// Choice among equal workers: "spread", "pack", "round-robin" or "cheapest". Default: "spread".
     strategy: Option<String>,
-    /// From -100 to 100. Higher ones are placed first, and preempt lower ones.
+    /// From -100 to 100. Higher ones are scheduled first, and preempt lower ones. Default: 0.
     priority: Option<Signed>,
-    /// Name or id of the only worker that may run it.
+    /// Name or id of the only worker that may run it. A node that joins anew keeps only its name.
+    #[schemars(with = "Either<String, u64>")]
     worker: Option<Amount>,
-    /// Rules for the worker's labels, such as "zone=a" or "zone!=a".
+    /// Rules for the worker's labels: "zone=a", "zone=a,b" (one of), or "zone!=a,b" (none of, or no such label).
     constraints: Vec<String>,
-    /// Such rules with weights from -100 to 100.
+    /// Rules as in `constraints`, with weights from -100 to 100.
     prefer: BTreeMap<String, Signed>,
-    /// Jobs to run beside: a name, or a table with job, by and weight.
+    /// Jobs to share a worker with: names, or tables with `job`. With `by`, any worker with the same value of that
+    /// label will do. A `weight` from 1 to 100 makes it a preference.
     #[schemars(with = "Vec<Either<String, BTreeMap<String, Signed>>>")]
     affinity: Vec<Value>,
-    /// Jobs to run away from.
+    /// The opposite of `affinity`. A job may name itself, to have at most one task on each worker or in each zone.
     #[schemars(with = "Vec<Either<String, BTreeMap<String, Signed>>>")]
     anti_affinity: Vec<Value>,
-    /// Units of counted resources, such as { gpu = 2 }.
+    /// Units of counted resources, such as `{ gpu = 2 }`.
     resources: BTreeMap<String, Amount>,
     /// Group whose tasks start together.
     group: Option<String>,

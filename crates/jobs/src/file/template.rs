@@ -17,9 +17,9 @@ use crate::units::signal;
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct TemplateFile {
-    /// The template, in the syntax of Jinja.
+    /// The template, in the syntax of MiniJinja.
     text: Option<String>,
-    /// File with that text.
+    /// File with the template, in place of `text`.
     file: Option<PathBuf>,
     /// When its inputs change: "restart", "none", or a signal such as "HUP". Default: "restart".
     on_change: Option<String>,

@@ -20,35 +20,37 @@ pub const DEFAULT_MEMORY: u64 = 512 << 20;
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default, expecting = "a table, such as { kernel = \"vmlinuz\" }")]
 pub struct VmSpec {
-    /// Disk image, qcow2 or raw.
+    /// Disk image, qcow2 or raw, which is copied. One without a boot sector needs a `kernel`.
     pub image: Option<PathBuf>,
     /// Kernel to boot directly.
     pub kernel: Option<PathBuf>,
-    /// Its initial RAM disk.
+    /// The kernel's initial RAM disk.
     pub initrd: Option<PathBuf>,
-    /// Its command line.
+    /// The kernel's command line.
     pub append: String,
-    /// Virtual CPUs. Default: 1.
+    /// Virtual CPUs; the top-level `cpu` is the reservation. Default: 1.
     pub cpu: Option<u32>,
-    /// Size of the disk. Default: that of the image.
+    /// Size of the disk, which needs an `image`, a `volume` or Firecracker's `rootfs_path`. It can only be raised; a
+    /// restored snapshot has its own until the next boot. Default: the image's.
     pub disk: Option<Amount>,
     /// User that cloud-init creates.
     pub user: String,
-    /// Each is a public key, or the path of a file that contains one.
+    /// Public keys, or their files.
     pub ssh_keys: Vec<String>,
-    /// File with cloud-init's user data, or those lines themselves.
+    /// A `#cloud-config` document or a script for cloud-init, or its file. Its `users` replace `user`. It is stored in
+    /// the job, so keep secrets out.
     pub user_data: Option<PathBuf>,
-    /// Boot with UEFI.
+    /// Boot with UEFI, without Secure Boot or stored variables.
     pub uefi: bool,
     /// The guest may reach its worker's loopback interface.
     pub loopback: bool,
-    /// Existing volume to use.
+    /// Orphaned volume to use in place of an image.
     pub volume: String,
     /// "qemu" or "firecracker". Default: "qemu".
     pub driver: String,
     /// Private network.
     pub network: String,
-    /// Address in that network. Default: any free one.
+    /// Address in its private network. Default: the first free one.
     pub address: String,
 }
 

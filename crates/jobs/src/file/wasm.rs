@@ -17,15 +17,15 @@ use crate::units::{Amount, bytes, span};
 pub struct WasmFile {
     /// File or blob with the module or component.
     pub path: PathBuf,
-    /// Prefix of the keys behind wasi:keyvalue.
+    /// Prefix of the keys behind `wasi:keyvalue`. With a token or users, the task needs a `role` that may use it.
     #[serde(default)]
     keys: String,
-    /// HOST:PORT that it may connect to.
+    /// `HOST:PORT` for outgoing HTTP and TCP. Either may be `*`, which includes the worker's loopback.
     #[serde(default)]
     allow: Vec<String>,
-    /// Memory limit of each instance.
+    /// Memory limit of each instance; all requests together may grow by four times that. Default: "256Mi".
     memory: Option<Amount>,
-    /// Time limit of each request.
+    /// Time limit of each request, with its response. Default: "30s".
     request_timeout: Option<Amount>,
 }
 
