@@ -49,6 +49,15 @@ pub(super) fn open(attempt: &Attempt, volume: &DirectoryVolume) -> io::Result<Fi
         return Err(refused(format!("its volume is damaged: {} is missing", dir.join(DATA).display())));
     }
     let mut manifest = read_manifest(dir).map_err(|error| refused(format!("read its volume: {error}")))?;
+    if dir.join(ARRIVED).exists()
+        && !names.iter().any(|name| dir.join(DATA).join(name).is_dir())
+        && let Some(other) = fs::read_dir(dir.join(DATA))?.next()
+    {
+        let other = other?.file_name();
+        return Err(refused(format!(
+            "its volume has {other:?}, but none of {names:?}; import an archive with these directories"
+        )));
+    }
     manifest.open(attempt.token().parse().unwrap_or(0), placement.as_ref(), Shape::default()).map_err(refused)?;
     let owner = fs::metadata(attempt.dir.join(WORK))?;
     let before = manifest.owner.split_once(':').and_then(|(user, group)| user.parse().ok().zip(group.parse().ok()));

@@ -172,7 +172,10 @@ pub(super) async fn import(
     let archive = Reader::open(path).map_err(|error| refuse(error.to_string()))?;
     let (spec, found) = (job::newest(&reply), archive.layout.names());
     if reply.job.is_none() {
-        tell!("warning: there is no job {job} yet; a service of that name finds the volume");
+        tell!(
+            "warning: there is no job {job} yet; a service of that name finds these volumes: {:.200}",
+            found.join(", ")
+        );
     } else if let Some(missing) = volume_names(&spec).iter().find(|name| !found.contains(name)) {
         let has = format!("it has no directory {missing:?} at its top, only {:.200}", found.join(", "));
         if volume_names(&spec).iter().all(|name| !found.contains(name)) {
