@@ -3,6 +3,9 @@
 import { query } from "./api.js";
 import { field, filter, link, pager, runLink, table, taskLink, time, workerLink } from "./widgets.js";
 
+/** The kinds that the command line shows under another name. */
+const LABELS = new Map(Object.entries({ put: "submitted", silent: "unreachable", "went back": "rolled back" }));
+
 const PAGE = 100;
 const AFTER_ALL = String(2n ** 64n - 1n);
 
@@ -12,7 +15,7 @@ export async function events(params) {
   const { events = [] } = await query("list_events", { job, worker, kind, before: from, limit: PAGE });
   const rows = events.map((event) => [
     time(event.at_ms),
-    link(event.kind, "events", { job, worker, kind: event.kind }),
+    link(LABELS.get(event.kind) ?? event.kind, "events", { job, worker, kind: event.kind }),
     event.workflow
       ? runLink({ workflow: event.workflow, id: event.run ?? "" })
       : event.job && link(event.job, "jobs", { name: event.job }),

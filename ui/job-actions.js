@@ -70,7 +70,7 @@ export function revertButton(job, { version, spec }, overview) {
   const isRelease = service && job.rollout && (overview.reports[0]?.status.format ?? 0) >= 8;
   return button("Revert", {
     obstacle: obstacleOf(job, overview),
-    question: `Put version ${version} of ${job.name} in force again?${count || (service || schedule ? "" : " That starts a run.")}`,
+    question: `Revert ${job.name} to version ${version}?${count || (service || schedule ? "" : " That starts a run.")}`,
     async run() {
       // The workers of an update under way still have the good version's files.
       for (const file of version === job.good_version ? [] : filesOf(spec))
@@ -78,7 +78,7 @@ export function revertButton(job, { version, spec }, overview) {
           throw new Error(`The servers do not have ${file.name} any more. Run the job from its file.`);
       if (!isRelease) return put(job, spec);
       const reverted = await change(job, { revert_job: { name: job.name, version, replaces: job.version } });
-      return `Version ${reverted.put_job.version} of ${job.name} is in force.`;
+      return `Version ${reverted.put_job.version} of ${job.name} is current.`;
     },
   });
 }
@@ -102,7 +102,7 @@ const filesOf = (spec) =>
  */
 async function put(job, spec) {
   const { version, changed } = (await change(job, { put_job: { spec, replaces: job.version } })).put_job;
-  return changed ? `Version ${version} of ${job.name} is in force.` : `${job.name} has this specification already.`;
+  return changed ? `Version ${version} of ${job.name} is current.` : `${job.name} has this specification already.`;
 }
 
 /**

@@ -48,7 +48,7 @@ export const workerOf = (task) => (word(task.phase) === "pending" ? undefined : 
  */
 export function health(task) {
   if (!isLive(task) || !task.instance) return word(task.phase);
-  if (task.instance.silent) return "silent";
+  if (task.instance.silent) return "unreachable";
   if (task.stop_wanted) return "stopping";
   if (task.instance.retired_ms) return "leaving";
   if (word(task.phase) === "pending") return task.attempts ? "restarting" : "waiting";

@@ -32,7 +32,7 @@ export async function versionsPage({ job, versions }, params, overview) {
       ? h("strong", {}, `version ${it.version}`)
       : link(`version ${it.version}`, "jobs", { name, version: it.version }),
     time(it.put_ms),
-    [it.version === job.version && "in force", it.was_good && "was healthy", it.why].filter(Boolean).join("; "),
+    [it.version === job.version && "current", it.was_good && "was healthy", it.why].filter(Boolean).join("; "),
     it !== shown && it !== base && link("Compare", "jobs", { name, version: shown.version, base: it.version }),
     it.version !== job.version && revertButton(job, it, overview),
   ]);
@@ -46,7 +46,7 @@ export async function versionsPage({ job, versions }, params, overview) {
     ]);
   const body = [
     row(link(`Back to ${name}`, "jobs", { name })),
-    table(["Version", "Put", "Notes", "Difference", "Action"], rows.reverse()),
+    table(["Version", "Submitted", "Notes", "Difference", "Action"], rows.reverse()),
     base && [
       heading(`From version ${base.version} to ${shown.version}`),
       table(["Setting", `Version ${base.version}`, `Version ${shown.version}`], changes, "No difference."),

@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 
 const TONES = {
   good: ["healthy", "running", "succeeded", "leader", "follower", "online", "ready", "available"],
-  bad: ["failed", "lost", "stuck", "silent", "unhealthy", "no answer", "offline", "critical", "not ready"],
+  bad: ["failed", "lost", "stuck", "unreachable", "unhealthy", "no answer", "offline", "critical", "not ready"],
   warn: [
     "waiting",
     "pending",

@@ -216,7 +216,7 @@ test("a service is promoted, scaled, reverted and restarted", async () => {
   await see('COLOUR = "green"', "pre");
   await picture("versions");
   await act("Revert");
-  await see("Version 4 of web is in force");
+  await see("Version 4 of web is current");
   await open("Back to web");
   await see(/Statehealthy.*2 of 2 healthy at version 4/);
   const old = await page.getByRole("link", { name: "web/0" }).last().getAttribute("href");

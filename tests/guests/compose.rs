@@ -110,7 +110,7 @@ fn an_update_loses_no_request_and_a_killed_worker_no_row() {
     let mut workers = WORKERS.map(|machine| lab.start_packaged(machine));
     until("both are online", || lab.done("worker list").matches("container-network").count() == 2);
     lab.done("compose up");
-    assert_eq!(lab.done("compose up").matches("was in force already").count(), 3);
+    assert_eq!(lab.done("compose up").matches("healthy and unchanged").count(), 3);
     lab.refused("task exec shop-proxy/0 -- touch /etc/nginx.conf", "Read-only");
 
     let answers = Mutex::new(Vec::new());

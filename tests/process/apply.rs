@@ -74,6 +74,32 @@ fn pruning_spares_other_environments_and_what_a_canary_replaces() {
 }
 
 #[test]
+fn applying_the_earlier_file_ends_the_problem_of_a_rollback() {
+    let cluster = Secured::start(&[]);
+    for (keys, status) in [(SERVICE, 0), (&*SERVICE.replace("sleep", "missing"), 1), (SERVICE, 0)] {
+        write(&cluster, "jobs/web", keys);
+        apply(&cluster, "jobs", status);
+        let problems = text(&cluster.root().runs("cluster status --check -o simple").stdout);
+        assert_eq!(problems.contains("update_rolled_back"), status == 1, "{problems}");
+    }
+    assert_eq!(cluster.root().json("job status web")["version"], 3);
+}
+
+#[test]
+fn a_service_does_not_start_empty_beside_what_was_imported_for_it() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    root.does("run -- true");
+    cluster.shell("mkdir pgdata data; tar cf wrong.tar pgdata; tar cf right.tar data");
+    root.does(&format!("volume import db/0 {}", cluster.path("wrong.tar")));
+    write(&cluster, "jobs/db", &format!("volumes = ['data']\n{SERVICE}"));
+    root.is_refused(&format!("apply {}", cluster.path("jobs")), "its volume has \"pgdata\"");
+    root.does("job stop db");
+    root.does(&format!("volume import db/0 {} --replace", cluster.path("right.tar")));
+    apply(&cluster, "jobs", 0);
+}
+
+#[test]
 fn a_revert_keeps_a_job_in_the_folder_that_adopted_it() {
     let cluster = Secured::start(&[]);
     write(&cluster, "a/web", SERVICE);

@@ -65,7 +65,7 @@ fn a_bad_version_stops_nothing_and_a_rollback_downloads_nothing() {
     };
     let (first, hash) = archive("one", "");
     root.does(&version(&first, &hash));
-    assert!(root.does(&version(&first, &hash)).contains("in force already"), "its server has gone");
+    assert!(root.does(&version(&first, &hash)).contains("unchanged"), "its server has gone");
     let port = root.ports("web");
 
     root.is_refused(&version(&archive("two", "").0, &"0".repeat(64)), &format!("not {}", "0".repeat(64)));
@@ -77,7 +77,8 @@ fn a_bad_version_stops_nothing_and_a_rollback_downloads_nothing() {
     let plain = cluster.shell("sha256sum index.html");
     let failed = root.runs(&version(&first, &plain[..64]));
     assert!(
-        text(&failed.stdout).contains("went back: worker 2 cannot prepare it: unpacking site.tar.gz: it is not a tar"),
+        text(&failed.stdout)
+            .contains("rolled back: worker 2 cannot prepare it: unpacking site.tar.gz: it is not a tar"),
         "{failed:?}"
     );
     assert_eq!((root.ports("web"), root.web("/")), (port, "200 one".into()));

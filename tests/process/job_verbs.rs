@@ -84,7 +84,7 @@ fn each_verb_changes_what_runs() {
 
     // The broken version lies between two good ones, and is passed over.
     it.write("run = 'always'\ncommand = ['/no/such/program']");
-    assert!(it.job(1, "run FILE").contains("went back"));
+    assert!(it.job(1, "run FILE").contains("rolled back"));
     it.write_service("c", 0);
     it.job(0, "run FILE");
     it.await_running("cc");

@@ -126,7 +126,7 @@ fn a_service_outlives_its_node_and_a_bad_version_is_taken_back() {
     fs::write(&file, bad).unwrap();
     let updated = job(&node.address, &["run", &file]);
     assert_eq!(updated.status.code(), Some(1), "{}", text(&updated.stderr));
-    assert!(text(&updated.stdout).contains("went back"), "{}", text(&updated.stdout));
+    assert!(text(&updated.stdout).contains("rolled back"), "{}", text(&updated.stdout));
     assert_eq!((ask(port).unwrap().as_str(), published(&node.address)), ("here", vec![port]));
     assert!(job(&node.address, &["stop", "web", "--remove"]).status.success());
     until("it has ended", || ask(port).is_err());

@@ -94,7 +94,7 @@ fn the_shop_loses_no_order() {
     shop.seamless("an update", |shop| drop(shop.put(0, "web", &["release=2"])));
     let express = shop.cairn(0, &["task", "exec", "db/0", "--", "psql", "-Atc", "SELECT bool_or(express) FROM orders"]);
     assert_eq!(express, "t\n", "the migration has run, and release 2 serves");
-    shop.seamless("a broken update", |shop| assert!(shop.put(1, "web", &["release=3"]).contains("went back")));
+    shop.seamless("a broken update", |shop| assert!(shop.put(1, "web", &["release=3"]).contains("rolled back")));
 
     let home = db["worker"].as_u64().unwrap();
     let other = (2..=3).find(|id| *id != home).unwrap();

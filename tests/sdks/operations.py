@@ -160,7 +160,7 @@ def a_jobs_old_version_stays_for_its_runs(stack):
     until("the failed version has stopped", lambda: all(version != 3 for version, _ in instances()))
     same(instances(), [(1, "leaving")] * 2 + [(2, "healthy")] * 2)
     same([(one["version"], one["runs"], one["instances"]) for one in cairn.json("deployment", "list")], [(1, 1, 2), (2, 0, 2)])
-    cairn.refuses("in force", "deployment", "remove", 2)
+    cairn.refuses("in use", "deployment", "remove", 2)
     cairn.refuses("is served by the job handlers", "deployment", "add", f"http://127.0.0.1:{deployment(stack, 'typescript-h2').port}")
     # The old version gets an instance again after all have stopped.
     cairn.does("job", "stop", "handlers")

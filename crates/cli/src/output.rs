@@ -80,6 +80,11 @@ pub fn table(output: Output, head: &[&str], rows: &[Vec<impl AsRef<[u8]>>]) {
     columns(head, rows).iter().for_each(|line| say!("{line}"));
 }
 
+/// A state or an event's kind as the cell of a row.
+pub(crate) fn cell(output: Output, name: &str) -> String {
+    if output == Output::Table { cairn_jobs::status::label(name) } else { name }.into()
+}
+
 /// Prints one row of a list: as its document, as that row, or with a line for each column.
 pub(crate) fn one(output: Output, document: &Value, head: &[&str], row: &[String]) {
     let lines: Vec<_> =

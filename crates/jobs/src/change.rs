@@ -74,7 +74,7 @@ pub fn reverted(job: &Job, reply: &GetJobReply, version: Option<u64>) -> Result<
     let target = revert_target(job, &reply.versions, wanted)?;
     // After a later change the operator may mean the release that has failed, or the one before this one.
     if version.is_none() && target.version == job.version && job.gone_back_from == 0 && !is_open(job) {
-        return Err(format!("job {name} has gone back already; for another version use --version; {see}"));
+        return Err(format!("job {name} was rolled back already; for another version use --version; {see}"));
     }
     Ok(target)
 }

@@ -13,13 +13,13 @@ use crate::status::{health, newest, trouble};
 /// What a command waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Goal {
-    /// A version that the command has put, or whose update it has continued.
+    /// A version that the command has submitted, or whose update it has continued.
     Update,
-    /// A version that was in force before.
+    /// A version that was current before.
     Unchanged,
     /// A stopped job that it has started.
     Start,
-    /// New instances in all places.
+    /// The replacement of all instances.
     Restart,
     /// The end of a rebalance.
     Rebalance,
@@ -87,7 +87,7 @@ pub fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), bef
         let why = reply.versions.last().and_then(|now| now.why.split_once(": ")).map_or("", |(_, why)| why);
         return match job.gone_back_from == version {
             true => failure("went back", why),
-            false => failure("was replaced", &format!("version {} is in force", job.version)),
+            false => failure("was replaced", &format!("version {} is current", job.version)),
         };
     }
     if job.stopped {
@@ -125,8 +125,7 @@ pub fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), bef
         return success("waits for promotion", format!("cairn job promote {name}, or: cairn job revert {name}"));
     }
     if let Some(status) = job.status.as_ref().filter(|status| !status.halted.is_empty()) {
-        let result =
-            if job.good_version == version && healthy > 0 { "is not healthy in all places" } else { "has halted" };
+        let result = if job.good_version == version && healthy > 0 { "has unhealthy instances" } else { "has halted" };
         return failure(result, &format!("{}. It goes on when it can; see: cairn job status {name}", status.halted));
     }
     // With a good version that runs something else, the cluster ends a failing update by itself.

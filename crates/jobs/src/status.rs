@@ -9,6 +9,17 @@ use cairn_model::rules::task::{is_ended, progress};
 
 use crate::rollout::is_held;
 
+/// The words that people read for a state, a result or an event's kind. Machine-readable output keeps the released `name`.
+pub fn label(name: &str) -> &str {
+    match name {
+        "silent" => "unreachable",
+        "put" => "submitted",
+        "went back" => "rolled back",
+        "is healthy, and was in force already" => "is healthy and unchanged",
+        other => other,
+    }
+}
+
 /// An instance's state in one word.
 pub fn health(task: &Task) -> &'static str {
     let instance = task.instance.clone().unwrap_or_default();
@@ -30,7 +41,7 @@ pub fn trouble(task: &Task) -> String {
     let instance = task.instance.clone().unwrap_or_default();
     let last = task.attempts.iter().rev().find_map(|attempt| attempt.exit.as_ref());
     match task.phase() {
-        _ if instance.silent => "its worker is silent; it may still run there".into(),
+        _ if instance.silent => "its worker is unreachable; it may still run there".into(),
         _ if instance.healthy => instance.templates.unwrap_or_default().error,
         TaskPhase::Pending => last.map(problems::exit_text).unwrap_or_default(),
         _ => progress(task).map_or(instance.trouble, str::to_owned),

@@ -31,7 +31,7 @@ pub use cairn_model::rules::format::{
     ROLLOUTS, SCHEDULING, SERVICES, SWEPT_BY_BYTES, TRACED, VOLUMES,
 };
 pub(crate) use cairn_model::rules::format::{
-    ACTORS, BOUNDED, DISCONNECT, LEASE_RESERVES, OWN_HISTORY, TUPLE_QUEUES, UNIQUE_DISKS, check,
+    ACTORS, BOUNDED, DISCONNECT, LEASE_RESERVES, OWN_HISTORY, TUPLE_QUEUES, UNIQUE_DISKS, WORDING, check,
 };
 
 use crate::machine::Apply;

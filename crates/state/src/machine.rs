@@ -68,6 +68,11 @@ impl Apply<'_> {
     pub(crate) fn has(&self, format: u32) -> bool {
         self.head.format >= format
     }
+
+    /// Chooses words that become part of the state, where members of all versions must write the same.
+    pub(crate) fn wording(&self, words: &'static str, in_earlier_formats: &'static str) -> &'static str {
+        if self.has(crate::format::WORDING) { words } else { in_earlier_formats }
+    }
 }
 
 /// The replicated state of one member. Owned by one thread; read through [`StateReader`]s by any.

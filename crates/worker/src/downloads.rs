@@ -123,7 +123,7 @@ pub async fn fetch(
     }
     let text = match may_pass {
         true => format!("cannot fetch {}{causes}", file.name),
-        false => format!("no server has {} any more; put the job again from a machine that has it{causes}", file.name),
+        false => format!("no server has {} any more; run the job again from a machine that has it{causes}", file.name),
     };
     Err(Unfetched { text, may_pass, is_lost: !may_pass })
 }

@@ -387,7 +387,7 @@ fn default_dir() -> Result<PathBuf, Fault> {
     let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".local/state"));
     let base = state.or_else(home);
     base.map(|base| base.join("cairn/dev"))
-        .ok_or_else(|| Fault::new("there is no home directory to keep data in; choose a place with --data-dir"))
+        .ok_or_else(|| Fault::new("there is no home directory to keep data in; choose one with --data-dir"))
 }
 
 impl Start {

@@ -75,7 +75,8 @@ impl Drain {
         if self.wait_tasks || tasks.is_empty() {
             wait_for_tasks(client, id, tasks).await?;
             moved?;
-            tell!("nothing runs on worker {id} any more");
+            let worker = super::worker::title(client, id.0).await;
+            tell!("nothing runs on worker {worker} any more");
         }
         Ok(())
     }

@@ -92,6 +92,13 @@ pub(crate) async fn optional_id(client: &Client, name: &Option<WorkerName>) -> R
     }
 }
 
+/// A worker's id for a message, with its name if that can be found.
+pub(crate) async fn title(client: &Client, id: u64) -> String {
+    let workers = client.list_workers().await.unwrap_or_default();
+    let name = workers.iter().find(|it| it.id == id).and_then(cairn_jobs::worker::name);
+    name.map_or(id.to_string(), |name| format!("{id} ({name})"))
+}
+
 fn list(output: Output, workers: &[Listed]) {
     let columns = HEAD.len() - usize::from(workers.iter().all(|it| it.0.counted.is_empty()));
     match output {
@@ -163,11 +170,17 @@ impl WorkerCommand {
             }
         };
         let (id, status) = (set.0, status_name(set.1));
+        let worker = title(&client, id.0).await;
         if client.list_workers().await?.iter().any(|it| it.id == id.0 && it.status() == WorkerStatus::Offline) {
             tell!("worker {id} is offline now; this takes effect when it is back");
         }
         let document = json!({ "id": id.0, "status": status });
-        output::told(connection.output, &document, &[&id.to_string(), status], format_args!("worker {id} is {status}"));
+        output::told(
+            connection.output,
+            &document,
+            &[&id.to_string(), status],
+            format_args!("worker {worker} is {status}"),
+        );
         Ok(())
     }
 }

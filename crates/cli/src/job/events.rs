@@ -60,7 +60,9 @@ fn print_events(output: Output, events: &[Event], with_head: bool) {
             "text": event.text,
         })
     };
-    let row = |event: &Event| vec![time_text(event.at_ms), event.job.clone(), event.kind.clone(), event.text.clone()];
+    let row = |event: &Event| {
+        vec![time_text(event.at_ms), event.job.clone(), output::cell(output, &event.kind), event.text.clone()]
+    };
     match output {
         Output::Json if with_head => output::json(&events.iter().map(document).collect()),
         Output::Json => events.iter().for_each(|event| say!("{}", document(event))),

@@ -347,7 +347,7 @@ pub(crate) async fn deploy(client: &Client, spec: JobSpec, replaces: Option<u64>
         let next = moments(&spec, &job);
         let document = json!({ "name": spec.name, "version": version, "changed": changed, "next": next });
         let row = vec![spec.name.clone(), version.to_string(), changed.to_string()];
-        let how = if changed || was_stopped { "is in force" } else { "is in force already" };
+        let how = if changed || was_stopped { "is scheduled" } else { "is unchanged" };
         let then = match job.paused {
             true => format!("it is paused until: cairn job resume {}", spec.name),
             false => format!("it runs at\n  {}", next.join("\n  ")),
@@ -492,7 +492,7 @@ async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
     }
     let runs: Vec<_> = reply.runs.iter().skip(reply.runs.len().saturating_sub(RUNS)).map(run_row).collect();
     if connection.output == Output::Table {
-        let state = halt(&job).unwrap_or("in force");
+        let state = halt(&job).unwrap_or("active");
         say!("job {}  version {} of {}  {state}", job.name, job.version, time_text(job.updated_ms));
         if !spec.schedule.is_empty() {
             let schedule = Schedule::read(&spec.schedule, &spec.timezone);

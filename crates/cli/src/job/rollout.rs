@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use cairn_jobs::rollout::{Goal, Outcome, is_newest, last_attempt, outcome};
+use cairn_jobs::status::label;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{ListEvents, Task, TaskPhase};
 use cairn_model::rules::service::wanted;
@@ -50,13 +51,13 @@ pub(super) async fn follow(
         // The jobs of a project or a folder report at the same time.
         let has_project = newest(&reply).steps.iter().flat_map(|step| &step.options).any(|it| !it.project.is_empty());
         let prefix = if has_project || !newest(&reply).folder.is_empty() { format!("{name}: ") } else { String::new() };
-        events.iter().for_each(|event| tell!("{prefix}{}: {}", event.kind, event.text));
+        events.iter().for_each(|event| tell!("{prefix}{}: {}", label(&event.kind), event.text));
         if let Some(Outcome { result, why, is_success }) = outcome(&job, &reply, (version, goal), before) {
             let changed = goal == Goal::Update;
             let document =
                 json!({ "name": name, "version": version, "changed": changed, "result": result, "why": why });
             let why = if why.is_empty() { String::new() } else { format!(": {why}") };
-            let words = format!("version {version} of job {name} {result}{why}");
+            let words = format!("version {version} of job {name} {}{why}", label(result));
             return Ok(Report {
                 document,
                 row: vec![name.into(), version.to_string(), result.into()],

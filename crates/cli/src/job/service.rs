@@ -125,8 +125,10 @@ pub(super) async fn status(
         say!("");
     }
     let mut waits = BTreeMap::new();
-    for task in live.iter().filter(|task| health(task) == "waiting").take(EXPLAINED_MAX) {
-        waits.insert(task.id, client.get_task(By::Id(task.id)).await?.waiting_for);
+    for task in live.iter().filter(|task| matches!(health(task), "waiting" | "restarting")).take(EXPLAINED_MAX) {
+        let mut causes = vec![client.get_task(By::Id(task.id)).await?.waiting_for, trouble(task)];
+        causes.retain(|cause| !cause.is_empty());
+        waits.insert(task.id, causes.join("; its last attempt: "));
     }
     let row = |task: &&Task| {
         vec![
@@ -134,7 +136,7 @@ pub(super) async fn status(
             task.instance.as_ref().map_or(0, |instance| instance.version).to_string(),
             worker(task).map_or("-".into(), |worker| worker.to_string()),
             address(task, &hosts),
-            health(task).into(),
+            output::cell(connection.output, health(task)),
             time_text(since(task)),
             task.failures.to_string(),
             waits.get(&task.id).cloned().unwrap_or_else(|| trouble(task)),
@@ -185,7 +187,7 @@ pub(super) fn history(output: Output, reply: &GetJobReply) {
             note.into(),
         ]
     };
-    let head = ["VERSION", "PUT", "COUNT", "COMMAND", "NOTE"];
+    let head = ["VERSION", "SUBMITTED", "COUNT", "COMMAND", "NOTE"];
     output::table(output, &head, &reply.versions.iter().map(row).collect::<Vec<_>>());
 }
 

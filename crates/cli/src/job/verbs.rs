@@ -53,7 +53,7 @@ pub(super) async fn revert(
         tell!("putting version {wanted} of job {name} again");
         tell_consequences(&current, &spec, !is_in_apply || migrates);
     } else if version.is_none() {
-        tell!("job {name} has gone back already; for another version use --version");
+        tell!("job {name} was rolled back already; for another version use --version");
     }
     // The workers of an update under way still have the good version.
     if wanted != job.good_version && wanted != job.version {

@@ -34,8 +34,11 @@ impl Exec {
             return Err(Failure::Refused(format!("{0} is not running; see: cairn task status {0}", name(&task))));
         };
         if task.instance.as_ref().is_some_and(|instance| instance.silent) {
-            let text =
-                format!("{} is on worker {}, which is silent; see: cairn worker list", name(&task), attempt.worker);
+            let text = format!(
+                "{} is on worker {}, which is unreachable; see: cairn worker list",
+                name(&task),
+                attempt.worker
+            );
             return Err(Failure::Refused(text));
         }
         let terminal = console::size().filter(|_| !self.no_terminal);

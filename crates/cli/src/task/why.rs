@@ -76,7 +76,11 @@ pub(super) fn print(output: Output, task: &Task, GetTaskReply { waiting_for, wor
                 say!("task {} waits: {waiting_for}", name(task))
             }
             (_, Some(attempt)) if task.instance.as_ref().is_some_and(|instance| instance.silent) => {
-                say!("task {} is on worker {}, which is silent; see: cairn worker list", name(task), attempt.worker);
+                say!(
+                    "task {} is on worker {}, which is unreachable; see: cairn worker list",
+                    name(task),
+                    attempt.worker
+                );
             }
             (_, Some(attempt)) => say!("task {} is {} on worker {}", name(task), phase_text(task), attempt.worker),
             (_, None) => say!("task {} has ended: {}", name(task), phase_text(task)),

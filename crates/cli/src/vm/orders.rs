@@ -93,7 +93,8 @@ pub(crate) async fn move_or_cancel(
         }
         false => move_volume(client, owner, to.map_or(0, |to| to.0), suspends).await?,
     };
-    let words = format_args!("the volume of {owner} {} on worker {home}", if cancels { "stays" } else { "is" });
+    let worker = crate::admin::worker::title(client, home).await;
+    let words = format_args!("the volume of {owner} {} on worker {worker}", if cancels { "stays" } else { "is" });
     output::told(connection.output, &json!({ "name": owner, "home": home }), &[owner, &home.to_string()], words);
     Ok(())
 }

@@ -115,7 +115,7 @@ struct Shown {
     document: Value,
 }
 
-fn shown(seen: &Seen, hosts: &BTreeMap<u64, String>) -> Shown {
+fn shown(output: Output, seen: &Seen, hosts: &BTreeMap<u64, String>) -> Shown {
     let guest = vm::of(&seen.spec).cloned().unwrap_or_default();
     let attempt = seen.task().and_then(current);
     let worker = attempt.map(|attempt| attempt.worker);
@@ -129,7 +129,7 @@ fn shown(seen: &Seen, hosts: &BTreeMap<u64, String>) -> Shown {
     };
     let row = vec![
         seen.spec.name.clone(),
-        seen.state().into(),
+        output::cell(output, seen.state()),
         worker.map_or("-".into(), |worker| worker.to_string()),
         addresses,
         guest.cpu.to_string(),
@@ -155,7 +155,7 @@ const HEAD: [&str; 7] = ["NAME", "STATE", "WORKER", "ADDRESS", "CPU", "MEMORY", 
 
 pub(super) async fn list(connection: &Connection, client: &Client, all: &[Seen]) -> Result<(), Failure> {
     let hosts = service::hosts(client).await?;
-    let all = all.iter().map(|seen| shown(seen, &hosts));
+    let all = all.iter().map(|seen| shown(connection.output, seen, &hosts));
     match connection.output {
         Output::Json => output::json(&all.map(|one| one.document).collect()),
         output => output::table(output, &HEAD, &all.map(|one| one.row).collect::<Vec<_>>()),
@@ -164,7 +164,7 @@ pub(super) async fn list(connection: &Connection, client: &Client, all: &[Seen])
 }
 
 pub(super) async fn status(connection: &Connection, client: &Client, seen: &Seen) -> Result<(), Failure> {
-    let Shown { row, mut document } = shown(seen, &service::hosts(client).await?);
+    let Shown { row, mut document } = shown(connection.output, seen, &service::hosts(client).await?);
     let guest = vm::of(&seen.spec).cloned().unwrap_or_default();
     let job = seen.reply.job.clone().unwrap_or_default();
     let mut why = String::new();

@@ -158,6 +158,7 @@ impl Rules<'_> {
         if job.gone_back_from > 0
             && let Some(version) = job::get(self.rows, &job.name)?.versions.pop()
             && self.age(version.put_ms) < RECENT
+            && job.updated_ms <= version.put_ms
         {
             let why = version.why.split_once(": ").map_or(&*version.why, |(_, why)| why);
             let text = format!("was rolled back from version {}: {why}", job.gone_back_from);
@@ -212,7 +213,7 @@ impl Rules<'_> {
         let start_period = task.options.as_ref().and_then(|it| it.health.as_ref()).map_or(0, |it| it.start_period_ms);
         let is_late = self.now.since(ClusterTime(attempt.assigned_ms.saturating_add(start_period))) >= START_GRACE;
         Ok(if instance.silent {
-            Some(format!("{name} is on worker {}, which is silent", attempt.worker))
+            Some(format!("{name} is on worker {}, which is unreachable", attempt.worker))
         } else if instance.retired_ms > 0 || task.stop_wanted {
             None
         } else if self.waits(task) {

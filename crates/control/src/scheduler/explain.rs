@@ -52,7 +52,7 @@ fn waits_for(head: &Head, rows: &View, scene: &Scene<'_>, task: &Task, lacks: St
     } else if let Some(cause) = volume::waits_for(task) {
         cause.into()
     } else if task.not_before_ms > head.cluster_time_ms {
-        "the pause after an attempt that failed, or was lost again".into()
+        "the backoff after a failed or lost attempt".into()
     } else if named > 0 && scene.worker(named).is_none() {
         format!("it names worker {named}, and there is no such worker")
     } else if let Some(claim) = claim {

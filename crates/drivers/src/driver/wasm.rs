@@ -144,6 +144,6 @@ impl Driver for Wasm {
     }
 
     fn probe(&self, _: &Attempt, _: &[String]) -> Result<Command, String> {
-        Err("a WebAssembly program has no place in which a command could run".into())
+        Err("a command cannot run inside a WebAssembly program".into())
     }
 }

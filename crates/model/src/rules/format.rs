@@ -56,6 +56,8 @@ pub const OWN_HISTORY: u32 = 8;
 pub const LARGE_RUNS: u32 = 8;
 /// The first format in which a job records the folder that has applied it.
 pub const FOLDERS: u32 = 8;
+/// The first format whose events and refusals use the terms of the manual.
+pub const WORDING: u32 = 8;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -63,7 +63,8 @@ impl Client {
         }
         let version = self.put_job(spec, Some(replaces)).await?.version;
         loop {
-            let unknown = |error| ClientError::Unknown(format!("version {version} of {name} is put, but: {error}"));
+            let unknown =
+                |error| ClientError::Unknown(format!("version {version} of {name} is submitted, but: {error}"));
             match outcome(&self.get_job(name).await.map_err(unknown)?, version) {
                 Some(outcome) => return outcome.map(|()| version).map_err(|why| conflict(format!("{name}: {why}"))),
                 None => self.pause(POLL_INTERVAL).await,

@@ -368,7 +368,7 @@ impl Attempt<'_> {
                 return Ok(done);
             }
             if self.site.is_replaced(&self.host.server.reader.shared_view()?.1, self.endpoint)? {
-                return Err(Stop::Failed("its worker is silent, or the instance has ended".into()));
+                return Err(Stop::Failed("its worker is unreachable, or the instance has ended".into()));
             }
         }
     }

@@ -169,6 +169,11 @@ pub(crate) fn note(apply: &mut Apply<'_>, job: &str, kind: &str, text: String) -
     event::note(apply, Event { kind: kind.into(), job: job.into(), text, ..Event::default() })
 }
 
+/// The text of an event about a new version.
+pub(crate) fn version_text(apply: &Apply<'_>, job: &Job) -> String {
+    format!("version {} is {}", job.version, apply.wording("current", "in force"))
+}
+
 pub(crate) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::PutJobReply, Reject>, Fault> {
     put_because(apply, put, "")
 }
@@ -263,6 +268,9 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
     if !is_same {
         job.gone_back_from = 0;
         add_version(apply, &mut job, spec, why)?;
+    } else if job.gone_back_from > 0 && why.is_empty() && apply.has(format::RELEASES) {
+        // The user asks for what a rollback has restored. A time after the version's ends that problem.
+        job.updated_ms = now.0;
     }
     if !is_same || was_stopped {
         if let Some(before) = before.filter(|before| before.service.is_some() || spec.service.is_some()) {
@@ -271,7 +279,7 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
         // The schedule first fires at its next time after now.
         job.last_ms = now.0;
         job.updated_ms = now.0;
-        note(apply, &job.name, "put", format!("version {} is in force", job.version))?;
+        note(apply, &job.name, "put", version_text(apply, &job))?;
     }
     apply.head.jobs += u64::from(is_new);
     apply.changes.extend(spec.service.is_some().then_some(Change::Service));
@@ -369,7 +377,14 @@ pub(crate) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v
     };
     if !job.stopped {
         job.stopped = true;
-        note(apply, &job.name, "stopped", "nothing begins until the job is put again".into())?;
+        note(
+            apply,
+            &job.name,
+            "stopped",
+            apply
+                .wording("nothing runs until the job is started again", "nothing begins until the job is put again")
+                .into(),
+        )?;
     }
     service::release_reserves(apply, &mut job)?;
     job.rebalance_up_to = 0;

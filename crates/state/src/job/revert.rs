@@ -50,7 +50,7 @@ pub(crate) fn revert(apply: &mut Apply<'_>, request: &RevertJob) -> Result<Resul
             hook_succeeded: !migrates,
             ..service::unguarded(apply, &target.spec)
         });
-        note(apply, &job.name, "reverted", format!("version {} is in force: {why}", job.version))?;
+        note(apply, &job.name, "reverted", format!("{}: {why}", super::version_text(apply, &job)))?;
     } else if let Some(rollout) = job.rollout.as_mut().filter(|_| release::has_gone_back(&before)) {
         // This gives up a migration that the last revert has asked for.
         rollout.hook_succeeded |= !migrates;

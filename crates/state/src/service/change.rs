@@ -80,7 +80,14 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstances) -> Res
         silence(apply, TaskId(*id))?;
     }
     for id in &change.lose {
-        task::lose(apply, TaskId(*id), "its worker was removed, or silent for longer than it runs alone")?;
+        task::lose(
+            apply,
+            TaskId(*id),
+            apply.wording(
+                "its worker was removed, or unreachable for longer than it runs alone",
+                "its worker was removed, or silent for longer than it runs alone",
+            ),
+        )?;
     }
     for id in &change.retire {
         retire(apply, TaskId(*id))?;

@@ -217,7 +217,12 @@ pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Faul
     object::jobs::on_good(apply, job)?;
     job.changes += 1;
     job::write(apply, job)?;
-    job::note(apply, &job.name, "good", format!("version {} is healthy in all places", job.version))
+    job::note(
+        apply,
+        &job.name,
+        "good",
+        format!("version {} is healthy {}", job.version, apply.wording("on all instances", "in all places")),
+    )
 }
 
 /// The last good version. A count that was changed during the update to `from` stays.
@@ -253,10 +258,15 @@ pub(super) fn roll_back(apply: &mut Apply<'_>, mut job: Job, why: &str) -> Resul
     }
     ask(apply, &mut job);
     job.gone_back_from = job.version;
-    let why = format!("went back from version {} to {}: {why}", job.version, job.good_version);
+    let why = format!(
+        "{} from version {} to {}: {why}",
+        apply.wording("rolled back", "went back"),
+        job.version,
+        job.good_version
+    );
     job::add_version(apply, &mut job, &spec, &why)?;
     on_put(apply, &mut job, &from, &spec)?;
     job::write(apply, &job)?;
-    job::note(apply, &job.name, "went back", format!("version {} is in force: {why}", job.version))?;
+    job::note(apply, &job.name, "went back", format!("{}: {why}", job::version_text(apply, &job)))?;
     drop_obsolete_hook(apply, &job)
 }

@@ -148,7 +148,8 @@ impl VolumeCommand {
                 let client = client.in_namespace(namespace::of(&owner));
                 let home =
                     archive::import(&client, &owner, file, (optional_id(&client, worker).await?, *replace)).await?;
-                let words = format_args!("{owner} has the imported volume, on worker {home}");
+                let worker = super::worker::title(&client, home).await;
+                let words = format_args!("{owner} has the imported volume, on worker {worker}");
                 output::told(
                     connection.output,
                     &json!({ "name": owner, "home": home }),

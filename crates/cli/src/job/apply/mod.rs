@@ -175,11 +175,16 @@ async fn deploy_all(client: &Client, items: &[Item], interruption: impl Future<O
     results
 }
 
-async fn readiness(client: &Client, name: &str) -> Result<Readiness, Failure> {
+/// Checks a job that is as its file says.
+async fn confirm(client: &Client, name: &str) -> Result<Readiness, Failure> {
     let (job, reply) = super::find(client, name).await?;
     let has_instances = newest(&reply).service.is_some_and(|it| it.count > 0);
     if has_instances && reply.instances.iter().all(|task| health(task) != "healthy") {
         return Err(Failure::Refused(format!("has no healthy instance; see: cairn job status {name}")));
+    }
+    if job.gone_back_from > 0 && !job.stopped && reply.versions.last().is_some_and(|it| job.updated_ms <= it.put_ms) {
+        // The file agrees with the rollback. Submitting it changes no instance, and only ends the problem early.
+        let _ = client.put_job(newest(&reply), Some(job.version)).await;
     }
     Ok(match () {
         () if is_held(&job, &reply) => Readiness::Canary,
@@ -191,9 +196,9 @@ async fn readiness(client: &Client, name: &str) -> Result<Readiness, Failure> {
 async fn deploy(client: &Client, item: &Item, unready: Option<&String>) -> Result<Readiness, Failure> {
     let client = &client.in_namespace(namespace::of(item.name()));
     let report = match (item.action, unready) {
-        (Action::Keep, Some(_)) => return readiness(client, item.name()).await.and(Ok(Readiness::Behind)),
+        (Action::Keep, Some(_)) => return confirm(client, item.name()).await.and(Ok(Readiness::Behind)),
         (_, Some(name)) => return Err(Failure::Refused(format!("skipped, because it needs {name}"))),
-        (Action::Keep, _) => return readiness(client, item.name()).await,
+        (Action::Keep, _) => return confirm(client, item.name()).await,
         (Action::Wait, _) => match super::find(client, item.name()).await?.0 {
             job if item.local.draft.spec.service.is_none() => super::await_run(client, item.name(), job.runs).await?,
             _ => {
@@ -218,7 +223,7 @@ async fn deploy(client: &Client, item: &Item, unready: Option<&String>) -> Resul
         }
     };
     tell!("{}", report.words);
-    if report.is_success { readiness(client, item.name()).await } else { Err(Failure::Refused(report.words)) }
+    if report.is_success { confirm(client, item.name()).await } else { Err(Failure::Refused(report.words)) }
 }
 
 fn print(output: Output, plan: &Plan, results: Option<&Results>) {

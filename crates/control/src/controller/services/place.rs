@@ -94,10 +94,12 @@ pub(super) fn fence(seen: &Seen) -> Option<String> {
     match () {
         () if !seen.is_silent() || !service::is_single(&seen.task) => None,
         () if service::lasts(&seen.task) => {
-            Some(format!("{name} waits for worker {worker}, which is silent and has its volume"))
+            Some(format!("{name} waits for worker {worker}, which is unreachable and has its volume"))
         }
         () if task::disconnect(&seen.task).is_zero() => None,
-        () => Some(format!("{name} may still run on the silent worker {worker}, until its `disconnect` has passed")),
+        () => {
+            Some(format!("{name} may still run on the unreachable worker {worker}, until its `disconnect` has passed"))
+        }
     }
 }
 

@@ -81,7 +81,7 @@ fn an_update_stays_on_the_replicas_that_live() {
     let job = it.job().0;
     assert_eq!(it.serving().values().map(|process| process.release).collect::<Vec<_>>(), [Some(release); 2]);
     assert_eq!(job.good_version, job.version);
-    assert!(job.status.unwrap().halted.contains("is silent and has its volume"));
+    assert!(job.status.unwrap().halted.contains("is unreachable and has its volume"));
     it.conclude();
 }
 

@@ -264,7 +264,12 @@ async fn finish(
         Some(goal) => rollout::outcome(&job, &now, (version, goal), earlier).map(|it| {
             (
                 it.is_success,
-                format!("version {version} {}{}{}", it.result, if it.why.is_empty() { "" } else { ": " }, it.why),
+                format!(
+                    "version {version} {}{}{}",
+                    cairn_jobs::status::label(it.result),
+                    if it.why.is_empty() { "" } else { ": " },
+                    it.why
+                ),
             )
         }),
         None => {

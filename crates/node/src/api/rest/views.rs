@@ -166,7 +166,7 @@ pub(super) struct Task {
 #[derive(JsonSchema, Serialize)]
 pub(super) struct Instance {
     version: u64,
-    /// waiting, starting, healthy, unhealthy, restarting, leaving, stopping, ended, or silent if its worker is.
+    /// waiting, starting, healthy, unhealthy, restarting, leaving, stopping, ended, or silent if its worker is unreachable.
     health: &'static str,
     trouble: Option<String>,
     ports: BTreeMap<String, u32>,

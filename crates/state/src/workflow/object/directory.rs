@@ -192,7 +192,7 @@ fn remove_asked(
     &RemoveDeployment { id, force }: &RemoveDeployment,
 ) -> Refusable<ChangeDeploymentReply> {
     let Some(old) = deployment(&apply.rows, id)? else { return Ok(Err(Reject::NotFound(format!("deployment {id}")))) };
-    if let Err(reject) = jobs::check_removal(&apply.rows, &old)? {
+    if let Err(reject) = jobs::check_removal(apply, &old)? {
         return Ok(Err(reject));
     }
     if let Some(run) = first_run(&apply.rows, id)?.filter(|_| !force) {

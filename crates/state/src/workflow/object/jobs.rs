@@ -152,7 +152,7 @@ fn is_superseded(rows: &impl Read, job: &Job, entry: &JobDeployment) -> Result<b
 /// Removes a superseded deployment, unless it has a run. The job's row is written.
 pub(crate) fn undeploy(apply: &mut Apply<'_>, id: u32) -> Result<(), Fault> {
     let Some(found) = deployment(&apply.rows, id)? else { return Ok(()) };
-    if check_removal(&apply.rows, &found)?.is_ok() && first_run(&apply.rows, id)?.is_none() {
+    if check_removal(apply, &found)?.is_ok() && first_run(&apply.rows, id)?.is_none() {
         sometimes!("a job's old deployment was removed after its last run");
         forget(apply, &found)?;
         directory::remove(apply, id)?;
@@ -160,12 +160,15 @@ pub(crate) fn undeploy(apply: &mut Apply<'_>, id: u32) -> Result<(), Fault> {
     Ok(())
 }
 
-/// The leader would register a version that is in force again at once.
-pub(super) fn check_removal(rows: &impl Read, of: &Deployment) -> Refusable<()> {
+/// The leader would register a current version again at once.
+pub(super) fn check_removal(apply: &Apply<'_>, of: &Deployment) -> Refusable<()> {
+    let rows = &apply.rows;
     Ok(match entry(rows, of)? {
         Some((job, entry)) if !is_superseded(rows, &job, &entry)? => Err(Reject::Conflict(format!(
-            "deployment {} is a version of the job {1} that is in force; remove that: cairn job stop --remove {1}",
-            of.id, job.name
+            "deployment {} is a version of the job {1} that is {2}; remove that: cairn job stop --remove {1}",
+            of.id,
+            job.name,
+            apply.wording("in use", "in force")
         ))),
         _ => Ok(()),
     })
