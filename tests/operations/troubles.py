@@ -11,7 +11,7 @@ RELEASES = itertools.count(2)
 MISTAKES = {
     "orders": ("orders.py", "app =", "ap ="),
     "web": ("web.toml", "node.listen", "node.lisen"),
-    "proxy": ("nginx.conf.j2", "events", "event"),
+    "proxy": ("nginx.conf.j2", "events", "evnts"),
     "db": ("db.toml", "-c max_connections", "-c max_conections"),
 }
 
@@ -33,8 +33,7 @@ def bad_deploy(cluster, rng):
     deploy(file, right, wrong, 1)
     cluster.shows(f"update_rolled_back shop:{job}")
     cluster.customers.await_orders()
-    # A space makes it a new version, which ends the problem.
-    deploy(file, wrong, f"{right} " if job != "db" else f" {right}")
+    deploy(file, wrong, right)
 
 
 def flood(cluster, rng):
@@ -93,11 +92,11 @@ def blackout(cluster, rng):
             cluster.shows("no_leader")
 
 
-def fill_disk(cluster, rng, host):
+def fill_disk(cluster, rng, host, left="0"):
     say(f"  of {host}")
     problem = f"disk_short {cluster.ids()[host]}"
     filler = cluster.machines[host].data / "filler"
-    sh(f"cat /dev/zero > {filler}", (1,))
+    sh(f"cat /dev/zero > {filler} || truncate -s -{left} {filler}")
     cluster.shows(problem)
     cluster.watch(rng.uniform(10, 25))
     filler.unlink()
@@ -109,6 +108,20 @@ def full_server(cluster, rng):
 
 def full_worker(cluster, rng):
     fill_disk(cluster, rng, rng.choice(WORKERS))
+
+
+def nearly_full_worker(cluster, rng):
+    fill_disk(cluster, rng, rng.choice(WORKERS), "500M")
+
+
+def new_authority(cluster, rng):
+    before = len(cluster.customers.failures)
+    cluster.follow("Replace the CA")
+    assert not cluster.customers.failures[before:], "requests have failed during a change of the CA"
+    # Open connections would hide a node that lacks the new one.
+    for host in SERVERS:
+        sh(f"ssh {host} systemctl restart cairn")
+        cluster.recovers()
 
 
 def rotations(cluster, rng):
@@ -157,8 +170,8 @@ def moved_database(cluster, rng):
     assert cluster.database() == host
 
 
-MAINTENANCE = [rotations, rebooted_server, rebooted_worker, replaced_server, replaced_worker, moved_database]
-ACCIDENTS = [bad_deploy, flood, killed_leader, power_cut, isolated_leader, isolated_worker, blackout, full_server, full_worker]
+MAINTENANCE = [rotations, new_authority, rebooted_server, rebooted_worker, replaced_server, replaced_worker, moved_database]
+ACCIDENTS = [bad_deploy, flood, killed_leader, power_cut, isolated_leader, isolated_worker, blackout, full_server, full_worker, nearly_full_worker]
 
 
 def endure(cluster, trouble, rng):
