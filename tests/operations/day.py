@@ -7,7 +7,7 @@ from statistics import median
 
 import troubles
 from cluster import LINGERING, open_shop
-from lab import SERVERS, WORKERS, cairn, say, until
+from lab import SERVERS, WORKERS, cairn, say, sh, until
 
 # What may be added to one and a half times the earlier use: MiB, or open files.
 SLACK = {"memory": 32, "files": 10, "disk": 64}
@@ -40,5 +40,8 @@ with open_shop() as cluster:
         samples.append({host: until(f"{host} runs", it.usage) for host, it in cluster.machines.items()})
     check_level(samples)
     until(f"not even {LINGERING} is listed", lambda: not cluster.look(), 660)
+    # A trigger is refused while a scheduled run is active.
+    cairn("job pause shop:report")
+    until("no report runs", lambda: "shop:report" not in sh("cairn task list"), 30)
     cairn("job trigger shop:report")
 say(f"{len(samples)} passed, 0 failed")
