@@ -43,6 +43,8 @@ fn each_user_is_told_what_is_wrong_in_its_namespaces() {
     root.does("job stop backup");
     worker.kill();
     until("the worker is lost", || team.does("events").contains("worker lost"));
+    let events = root.does("events");
+    assert!(events.contains("web/0 on worker 2 (") && events.contains(") has not renewed"), "no name in {events}");
     assert_eq!(listed(&team).0, ["worker_offline 2"]);
     assert_eq!(listed(&root).0, ["worker_offline 2", "service_degraded web", "update_rolled_back web"]);
     let _worker = cluster.worker("w", None);

@@ -167,7 +167,8 @@ fn preempt(apply: &mut Apply<'_>, id: TaskId, claim: &Claim) -> Result<(), Fault
     let is_neighbour = |it: &Task| is_named && namespace::of_task(it) == namespace::of_task(&victim);
     let claimant = task::find(&apply.rows, TaskId(claim.task))?.filter(is_neighbour);
     let claimant = claimant.map_or_else(|| format!("task {}", claim.task), |it| task::name(&it).into());
-    let text = format!("{name} on worker {} is stopped for {claimant}, whose priority is higher", claim.worker);
+    let title = event::worker_title(apply, NodeId(claim.worker))?;
+    let text = format!("{name} on worker {title} is stopped for {claimant}, whose priority is higher");
     let (kind, job) = ("preempted".into(), victim.job);
     event::note(apply, Event { kind, job, task: id.0, worker: claim.worker, text, ..Event::default() })
 }

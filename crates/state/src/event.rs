@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 
 use cairn_model::error::Fault;
+use cairn_model::ids::NodeId;
 use cairn_model::limits::{EVENTS_KEPT, JOB_EVENTS_KEPT, JOBS_PAGE_MAX};
 use cairn_model::proto::v1::{self, Event};
 use cairn_model::table::{Read, Table, prefix_range};
@@ -12,7 +13,7 @@ use prost::Message as _;
 
 use crate::machine::Apply;
 use crate::table::{key_number, number_key};
-use crate::{calendar, format, table};
+use crate::{calendar, format, table, worker};
 
 /// The key prefix of a job's rows. Job names contain no zero byte.
 pub(crate) fn job_prefix(job: &str) -> Vec<u8> {
@@ -61,6 +62,11 @@ pub(crate) fn note_leader(apply: &mut Apply<'_>, noted: &v1::NoteLeader) -> Resu
 pub(crate) fn note_node(apply: &mut Apply<'_>, worker: u64, kind: &str, text: String) -> Result<(), Fault> {
     let event = Event { kind: kind.into(), worker, text, ..Event::default() };
     if apply.has(format::CLUSTER_EVENTS) { note(apply, event) } else { Ok(()) }
+}
+
+/// Names a worker in an event's text.
+pub(crate) fn worker_title(apply: &Apply<'_>, id: NodeId) -> Result<String, Fault> {
+    if apply.has(format::WORDING) { worker::title_of(&apply.rows, id) } else { Ok(id.to_string()) }
 }
 
 /// Writes the events of an entry at its end, and keeps only the newest of each job. No command reads events.

@@ -20,6 +20,7 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::NodeId;
 use cairn_model::limits::{KEPT_LEASE, WORKER_AWAY, WORKER_LEASE, WORKER_LEASE_MARGIN};
 use cairn_model::proto::v1::{self, MemberRole, Resources, Task, Worker, WorkerStatus};
+use cairn_model::rules::scheduling::label;
 pub use cairn_model::rules::worker::check_features;
 use cairn_model::table::{Read, Table};
 use cairn_model::time::ClusterTime;
@@ -73,6 +74,19 @@ pub fn of_members(rows: &impl Read) -> Result<Vec<Worker>, Fault> {
 /// The database failed.
 pub fn find(rows: &impl Read, id: NodeId) -> Result<Option<Worker>, Fault> {
     table::find(rows, Table::Workers, &number_key(id.0))
+}
+
+/// A worker's id with its name, as in `5 (w2)`. Operators know a machine by its name, whose number need not be the id.
+pub fn title(worker: &Worker) -> String {
+    label(worker, "name").map_or(worker.id.to_string(), |name| format!("{} ({name})", worker.id))
+}
+
+/// The [`title`] of a worker, or only the id of one that was removed.
+///
+/// # Errors
+/// The database failed.
+pub fn title_of(rows: &impl Read, id: NodeId) -> Result<String, Fault> {
+    Ok(find(rows, id)?.map_or(id.to_string(), |worker| title(&worker)))
 }
 
 fn since_renewal(worker: &Worker, now: ClusterTime) -> Duration {
@@ -185,7 +199,8 @@ pub(crate) fn register(
     let to = if worker.drain_wanted { WorkerStatus::Draining } else { WorkerStatus::Online };
     go(apply, &mut worker, from, to)?;
     if from == Some(WorkerStatus::Offline) {
-        event::note_node(apply, worker.id, "worker back", format!("worker {} has registered again", worker.id))?;
+        let text = format!("worker {} has registered again", event::worker_title(apply, NodeId(worker.id))?);
+        event::note_node(apply, worker.id, "worker back", text)?;
     }
     volume::on_heard(apply, &worker, &mut lease)?;
     if was_silent {
@@ -309,7 +324,8 @@ pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -
             }
         }
         worker.away_ms = request.away_ms.min(WORKER_AWAY.as_millis() as u64);
-        event::note_node(apply, id.0, "worker stopped", format!("worker {id} has shut down"))?;
+        let text = format!("worker {} has shut down", event::worker_title(apply, id)?);
+        event::note_node(apply, id.0, "worker stopped", text)?;
     }
     if request.is_watched && apply.has(format::ROLLOUTS) {
         worker.watched_ms = apply.head.cluster_time_ms.max(1);
@@ -358,7 +374,9 @@ pub(crate) fn expire(apply: &mut Apply<'_>, workers: &[u64]) -> Result<u64, Faul
             continue;
         };
         if is_expired(&worker, now) {
-            let text = format!("worker {id} has not renewed its lease for {} s", since_renewal(&worker, now).as_secs());
+            let title = event::worker_title(apply, id)?;
+            let text =
+                format!("worker {title} has not renewed its lease for {} s", since_renewal(&worker, now).as_secs());
             event::note_node(apply, id.0, "worker lost", text)?;
         }
         let next_loss_ms = disconnect::lose_due(apply, id)?;

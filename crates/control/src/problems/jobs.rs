@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_model::error::Fault;
-use cairn_model::ids::TaskId;
+use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::limits::{FAILURES_APART, UPDATE_FAILURES};
 use cairn_model::problems::{Kind, Problem, Scope, Subject, exit_text};
 use cairn_model::proto::v1::exit::Reason;
@@ -14,7 +14,7 @@ use cairn_model::proto::v1::vm_status::State;
 use cairn_model::proto::v1::{Exit, Head, Job, JobSpec, ListEvents, ListJobs, RunPhase, Task, TaskPhase};
 use cairn_model::time::ClusterTime;
 use cairn_state::table::View;
-use cairn_state::{calendar, event, job, namespace, publish, service, task, vm, volume};
+use cairn_state::{calendar, event, job, namespace, publish, service, task, vm, volume, worker};
 
 use super::{Findings, RECENT};
 use crate::scheduler::explain_task;
@@ -213,7 +213,10 @@ impl Rules<'_> {
         let start_period = task.options.as_ref().and_then(|it| it.health.as_ref()).map_or(0, |it| it.start_period_ms);
         let is_late = self.now.since(ClusterTime(attempt.assigned_ms.saturating_add(start_period))) >= START_GRACE;
         Ok(if instance.silent {
-            Some(format!("{name} is on worker {}, which is unreachable", attempt.worker))
+            Some(format!(
+                "{name} is on worker {}, which is unreachable",
+                worker::title_of(self.rows, NodeId(attempt.worker))?
+            ))
         } else if instance.retired_ms > 0 || task.stop_wanted {
             None
         } else if self.waits(task) {

@@ -7,18 +7,13 @@ use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::WORKER_LEASE;
 use cairn_model::problems::{Kind, Problem, RUNBOOKS, Scope, Subject};
-use cairn_model::proto::v1::{Head, Member, MemberRole, Worker, WorkerStatus};
-use cairn_model::rules::scheduling::label;
+use cairn_model::proto::v1::{Head, Member, MemberRole, WorkerStatus};
 use cairn_model::time::ClusterTime;
 use cairn_state::table::View;
+use cairn_state::worker::title;
 use cairn_state::{member, namespace, task, volume, worker};
 
 use super::Findings;
-
-/// Operators know a machine by its name, whose number need not be the id.
-fn title(worker: &Worker) -> String {
-    label(worker, "name").map_or(worker.id.to_string(), |name| format!("{} ({name})", worker.id))
-}
 
 pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Result<(), Fault> {
     // Leases stand still without a leader.

@@ -12,7 +12,7 @@ use cairn_model::table::Read;
 use super::{in_place, note, on_put, preparation, reserve, rollout, write};
 use crate::machine::Apply;
 use crate::workflow::object;
-use crate::{job, publish, room, task, volume, worker};
+use crate::{event, job, publish, room, task, volume, worker};
 
 /// The task that an instance of a version would be in a place.
 pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, place: u32) -> Result<Task, Fault> {
@@ -162,7 +162,8 @@ fn silence(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
     let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
     let Some(instance) = task.instance.as_mut().filter(|instance| !instance.silent) else { return Ok(()) };
     instance.silent = true;
-    let text = format!("{}: nothing is heard from worker {worker}, where it may still run", name(&task));
+    let title = event::worker_title(apply, NodeId(worker))?;
+    let text = format!("{}: nothing is heard from worker {title}, where it may still run", name(&task));
     note(apply, &task, "silent", text)?;
     write(apply, &task)?;
     worker::note_silent(apply, NodeId(worker))

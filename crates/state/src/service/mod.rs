@@ -337,7 +337,7 @@ pub(crate) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Ex
     };
     let said = if exit.message.is_empty() { String::new() } else { format!(": {}", exit.message) };
     let kind = if task.stop_wanted { "stopped" } else { "ended" };
-    let text = format!("{} on worker {worker}: {how}{said}", name(task));
+    let text = format!("{} on worker {}: {how}{said}", name(task), event::worker_title(apply, NodeId(worker))?);
     // The scheduler would start it again before the controller of services retires it.
     task.stop_wanted |= is_replaced;
     note(apply, task, kind, text)
@@ -382,6 +382,6 @@ pub(crate) fn on_going(apply: &mut Apply<'_>, task: &mut Task, ports: &[v1::Port
     }
     let kind = if has_begun { "started" } else { "scheduled" };
     let ports: String = ports.iter().map(|port| format!(", {} is port {}", port.name, port.number)).collect();
-    let text = format!("{} on worker {worker}{ports}", name(task));
+    let text = format!("{} on worker {}{ports}", name(task), event::worker_title(apply, NodeId(worker))?);
     note(apply, task, kind, text)
 }

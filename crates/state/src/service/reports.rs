@@ -12,7 +12,7 @@ use cairn_model::time::ClusterTime;
 
 use super::{note, write};
 use crate::machine::Apply;
-use crate::{calendar, format, task, worker};
+use crate::{calendar, event, format, task, worker};
 
 /// The task, if this attempt of it runs.
 fn running(apply: &Apply<'_>, id: u64, token: u64) -> Result<Option<Task>, Fault> {
@@ -78,7 +78,7 @@ fn set_health(apply: &mut Apply<'_>, mut task: Task, on: NodeId, is_healthy: boo
         true => ("healthy", String::new()),
         false => ("unhealthy", format!(": {}", instance.trouble)),
     };
-    let text = format!("{} on worker {on}{why}", name(&task));
+    let text = format!("{} on worker {}{why}", name(&task), event::worker_title(apply, on)?);
     note(apply, &task, kind, text)?;
     write(apply, &task)
 }
@@ -140,7 +140,7 @@ pub(crate) fn on_heard(apply: &mut Apply<'_>, id: NodeId) -> Result<(), Fault> {
         let Some(instance) = task.instance.as_mut().filter(|instance| instance.silent) else { continue };
         sometimes!("an instance was heard of again");
         instance.silent = false;
-        let text = format!("{}: worker {id} is back, and it still runs", name(&task));
+        let text = format!("{}: worker {} is back, and it still runs", name(&task), event::worker_title(apply, id)?);
         note(apply, &task, "back", text)?;
         write(apply, &task)?;
     }
