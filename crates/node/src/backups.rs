@@ -23,6 +23,7 @@ const NAME: &str = "%Y%m%dT%H%M%SZ.backup.age";
 /// How often the files are listed, so that a deleted backup or a change of the clock is noticed.
 const POLL: Duration = Duration::from_secs(60);
 const RETRIES: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
+const QUORUM_RETRY: Duration = Duration::from_secs(5);
 /// How long a quorum may take to confirm the state, and a chunk to arrive.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -102,8 +103,11 @@ impl Schedule {
         }
         let at = Timestamp::from_millisecond(now.cast_signed()).map_err(|why| Fault::because("read the clock", why))?;
         let name = format!("{}{}", self.prefix, at.strftime(NAME));
-        let confirmed = self.server.read_barrier(self.server.deadline_in(None)).await;
-        confirmed.map_err(|_| Fault::new("no quorum confirms that its state is current"))?;
+        if self.server.read_barrier(self.server.deadline_in(None)).await.is_err() {
+            // This is no failure of the backup: the member may still be joining, and a lost quorum is a problem of its own.
+            tracing::warn!("a scheduled backup waits until a quorum confirms that this member's state is current");
+            return Ok(QUORUM_RETRY);
+        }
         archive.save(&self.client, &name).await?;
         tracing::info!(name, "wrote a backup");
         self.note(|it| (it.newest_ms, it.due_ms) = (now, now + it.every_ms));
