@@ -161,8 +161,18 @@ fn render_one(
         Err(error) if error.kind() == ErrorKind::WriteFailure => {
             Err(format!("template {}: the result has more than {RENDERED_BYTES_MAX} bytes", template.name))
         }
+        Err(error) if error.kind() == ErrorKind::UndefinedError => {
+            // The engine does not say which value it is.
+            let line = error.line().and_then(|number| template.text.lines().nth(number - 1));
+            Err(format!("template: {error}: {}", task::cut(tags(line.unwrap_or_default()), TROUBLE_BYTES_MAX)))
+        }
         Err(error) => Err(format!("template: {error}")),
     }
+}
+
+/// A line of a template from its first tag on.
+fn tags(line: &str) -> &str {
+    line[["{{", "{%"].iter().filter_map(|start| line.find(start)).min().unwrap_or(0)..].trim()
 }
 
 /// The published instances of a service, in the order of their places.
@@ -272,7 +282,7 @@ mod tests {
         for (text, why) in [
             ("{{ key('/gone') }}", "the key /gone does not exist"),
             ("{{ key('/' ~ 'c') }}", "quoted text"),
-            ("\n{{ env.PORT_HTTPS }}", "page.html:2"),
+            ("\nlisten {{ env.PORT_HTTPS }}\n", "page.html:2): {{ env.PORT_HTTPS }}"),
             ("{% for a in range(9999) %}{% for b in range(9999) %}{% endfor %}{% endfor %}", "fuel"),
             ("{% for a in range(2000) %}{{ 'x' * 1000 }}{% endfor %}", "more than 1048576 bytes"),
         ] {
