@@ -261,11 +261,17 @@ impl StepReader<'_> {
     }
 }
 
+/// The Jaro-Winkler similarity from which a key is suggested for an unknown one.
+const SIMILARITY_MIN: f64 = 0.85;
+
 fn unknown(key: &str, is_in_step: bool) -> Fault {
     let schema = schema();
     let known = if is_in_step { &schema["$defs"]["Step"] } else { &schema }["properties"].as_object();
-    let known: Vec<String> = known.into_iter().flatten().map(|(key, _)| format!("`{key}`")).collect();
-    Fault::new(format!("unknown field `{key}`, expected one of {}", known.join(", ")))
+    let known = known.into_iter().flatten().map(|(known, _)| (strsim::jaro_winkler(key, known), known));
+    Fault::new(match known.filter(|(similarity, _)| *similarity >= SIMILARITY_MIN).max_by(|a, b| a.0.total_cmp(&b.0)) {
+        Some((_, known)) => format!("unknown field `{key}`; did you mean `{known}`?"),
+        None => format!("unknown field `{key}`; docs/reference/job-file.md lists the keys"),
+    })
 }
 
 /// A TOML value as JSON. Dates and times become text.

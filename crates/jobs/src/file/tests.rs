@@ -80,7 +80,8 @@ fn line_ends_of_windows_do_not_reach_a_script() {
 fn what_makes_no_sense_is_named() {
     for (text, why) in [
         ("command = ['a']", "the name is missing"),
-        ("name = 'a'\ncommand = ['a']\ncolour = 1", "colour"),
+        ("name = 'a'\ncommand = ['a']\ncolour = 1", "`colour`; docs/reference/job-file.md"),
+        ("name = 'a'\ncommand = ['a']\nmemroy = 1", "did you mean `memory`?"),
         ("name = 'a'\ncommand = ['a']\nmissed = 'yes'", "missed = \"yes\""),
         ("name = 'a'\ncommand = ['a']\n[step.b]\ncommand = ['b']", "\"command\" is set outside the steps"),
         ("name = 'a'\nnetwork = 'lan'", "network = \"lan\""),
