@@ -136,7 +136,15 @@ pub(super) async fn status(
             task.instance.as_ref().map_or(0, |instance| instance.version).to_string(),
             worker(task).map_or("-".into(), |worker| worker.to_string()),
             address(task, &hosts),
-            output::cell(connection.output, health(task)),
+            match health(task) {
+                // No check has failed yet. Scripts rely on the word that the other formats have.
+                "unhealthy"
+                    if connection.output == Output::Table && task.instance.iter().all(|it| it.trouble.is_empty()) =>
+                {
+                    "starting".into()
+                }
+                word => output::cell(connection.output, word),
+            },
             time_text(since(task)),
             task.failures.to_string(),
             waits.get(&task.id).cloned().unwrap_or_else(|| trouble(task)),
