@@ -47,7 +47,8 @@ pub struct SpecFile {
     timeout: Option<Amount>,
     /// Retries after failed exits.
     retries: Option<u32>,
-    /// Time between the kill signal and SIGKILL, at most "10m". Default: "5s", and for a VM "60s".
+    /// Time between the kill signal and SIGKILL, at most "10m". Default: "5s", for a VM "60s", and for WebAssembly
+    /// 5 s more than its `request_timeout`.
     kill_grace: Option<Amount>,
     /// How long it runs on after its worker has lost the cluster.
     disconnect: Option<Amount>,
