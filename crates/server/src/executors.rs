@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::ids::{Index, NodeId};
@@ -17,7 +16,7 @@ use cairn_model::rules::kv::NoAnswer;
 use cairn_model::time::ClusterTime;
 use cairn_state::executor::{Registry, enabled_version};
 use cairn_state::table::View;
-use cairn_state::{calendar, command, format, member};
+use cairn_state::{command, format, member};
 use futures_util::future::join_all;
 use prost::Message;
 use tonic::{Code, Status};
@@ -25,10 +24,6 @@ use tonic::{Code, Status};
 use crate::forward::not_done;
 use crate::query::Query;
 use crate::{Answered, Caller, ReadOptions, Server, internal};
-
-/// How far the calendar may be behind for a command, and for how long into a term commands wait for that.
-const CALENDAR_LAG_MAX: Duration = Duration::from_secs(1);
-const CALENDAR_PATIENCE: Duration = Duration::from_secs(5);
 
 /// What each member had registered when it was last asked; `None` if it did not answer.
 pub(crate) type Survey = Mutex<BTreeMap<NodeId, Option<Vec<ExecutorVersion>>>>;
@@ -95,21 +90,6 @@ impl Server {
             Code::Unavailable,
             format!("not done: version {version} of executor {name} is not enabled yet: {why}"),
         ))
-    }
-
-    /// As leader, makes the caller retry until the calendar has caught up with an election or a stall: a command
-    /// may compute a deadline from it.
-    pub(crate) fn check_calendar(&self) -> Result<(), Status> {
-        let head = &self.reader.shared_view().map_err(internal)?.0;
-        let is_right = |(_, now): (_, ClusterTime)| {
-            // If the members' clocks disagree, the controllers leave the calendar as it is.
-            self.raft.time_runs_for() > CALENDAR_PATIENCE
-                || calendar::at(head, now + CALENDAR_LAG_MAX) >= Some(self.raft.wall())
-        };
-        match self.raft.leader_time().is_some_and(is_right) {
-            true => Ok(()),
-            false => Err(not_done(Code::Unavailable, "not done: the leader has not set the time yet".into())),
-        }
     }
 
     pub(crate) async fn ask_executor(

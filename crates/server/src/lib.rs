@@ -8,6 +8,7 @@
 //! | `propose` | proposing a checked command, locally or through the leader |
 //! | [`admission`] | which command enters the log next, by its cost and its caller |
 //! | `space` | the leader's checks of free disk space and of the keys' quota |
+//! | `calendar` | the leader's check that calendar time is right for a deadline |
 //! | `records` | the leader's checks of the writes that workflow hosts record |
 //! | [`forward`] | batched forwarding of commands from a follower to the leader |
 //! | [`read`] | the read barrier, views of the state, and long reads on the pool |
@@ -37,6 +38,7 @@ mod actors;
 pub mod admission;
 mod browse;
 pub mod budget;
+mod calendar;
 pub mod caller;
 pub mod desired;
 mod executors;

@@ -1,5 +1,6 @@
 //! Clusters through the library's public interface: in memory, and on the test kit's simulated members.
 
+mod calendar;
 mod executors;
 mod leases;
 mod rows;
