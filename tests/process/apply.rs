@@ -96,6 +96,7 @@ fn a_service_does_not_start_empty_beside_what_was_imported_for_it() {
     root.is_refused(&format!("apply {}", cluster.path("jobs")), "its volume has \"pgdata\"");
     root.does("job stop db");
     root.does(&format!("volume import db/0 {} --replace", cluster.path("right.tar")));
+    assert!(!root.does("volume list").contains("stale"));
     apply(&cluster, "jobs", 0);
 }
 

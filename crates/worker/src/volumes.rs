@@ -93,7 +93,8 @@ impl Keeper {
         }
         report.volumes.truncate(VOLUME_REPORTS_MAX / 2);
         let mut stamps = Vec::new();
-        if is_due {
+        // An order can raise a generation, and its copy would look stale in an older inventory.
+        if is_due || report.volumes.iter().any(|it| it.result.is_some()) {
             self.surveyed = Some(now);
             let tasks = self.shared.desired.look()?.map(|look| look.tasks).unwrap_or_default();
             match self.survey(&work, &tasks, &mut report).await {
