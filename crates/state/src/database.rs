@@ -84,9 +84,18 @@ pub(crate) fn open_database(disk: &dyn Disk, name: &str) -> Result<Database, Fau
 /// Opens a database, and also returns whether it was shut down cleanly. In that case redb has not verified its pages.
 fn open_as_left(disk: &dyn Disk, name: &str) -> Result<(Database, bool), Fault> {
     let what = || format!("open {name} in {}", disk.describe());
+    let existed = disk.list().context(what)?.iter().any(|other| other == name);
     // A state built from the first log entry can be rebuilt by replay.
     let backend = open_for_database(disk, name, name == file_name(Index(0))).context(what)?;
     let is_new = backend.len().context(what)? == 0;
+    if is_new && existed && name == file_name(Index(0)) {
+        tracing::warn!(
+            name,
+            place = disk.describe(),
+            "the state file has no header, and is rebuilt from the log; unless this node's \
+             first start was interrupted, check its disk"
+        );
+    }
     let repaired = Arc::new(AtomicBool::new(false));
     let mut builder = Builder::new();
     builder.set_cache_size(STATE_CACHE_BYTES);
