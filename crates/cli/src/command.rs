@@ -101,7 +101,7 @@ pub enum ClientCommand {
         #[command(subcommand)]
         command: vm::network::NetworkCommand,
     },
-    /// List and delete the volumes of services and VMs, and decide about copies that nothing uses
+    /// List, move, export, import and delete volumes, and decide about copies that nothing uses
     #[command(
         after_help = "Examples:\n  cairn volume list\n  cairn volume delete db/2\n  cairn volume discard web-1767225600000 --worker 2"
     )]

@@ -57,8 +57,8 @@ impl Server {
             }
             Ok(Err(error)) => Err(Status::new(code_of(error), error.to_string())),
             Err(_) => Err(Status::unavailable(format!(
-                "{NO_MAJORITY} of the members confirmed the read in time; for this member's own view ask for a \
-                 serializable read"
+                "{NO_MAJORITY} of the members confirmed the read in time; see: cairn cluster status. Only \
+                 serializable reads of keys and backups need none"
             ))),
         }
     }

@@ -18,7 +18,7 @@ use cairn_model::error::{Context, Fault, ImportError};
 use cairn_model::ids::{Address, ClusterId};
 use cairn_model::limits::{KEYS_QUOTA, REVISIONS_SKIPPED_MAX};
 use cairn_model::proto::v1::ExecutorRow;
-use cairn_sdk::client::Client;
+use cairn_sdk::client::{Client, ClientError};
 use cairn_state::backup::Reader;
 use cairn_state::etcd::{self, Contents, bolt};
 use clap::{Args, Subcommand};
@@ -273,7 +273,11 @@ fn print_etcd(file: &Path, contents: Contents, output: Output) {
 }
 
 async fn download(client: &Client, serializable: bool, file: &mut BackupFile<'_>) -> Result<u64, Failure> {
-    let mut backup = client.backup(serializable).await?;
+    let mut backup = client.backup(serializable).await.inspect_err(|error| {
+        if !serializable && matches!(error, ClientError::Unavailable(_)) {
+            tell!("a backup needs a quorum; --serializable saves the replica of one member without it");
+        }
+    })?;
     let (mut bytes, mut told) = (0, 0);
     while let Some((piece, after)) = backup.next().await? {
         file.write(&piece)?;

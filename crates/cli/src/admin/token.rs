@@ -84,7 +84,9 @@ impl TokenCommand {
                     tell!("created token {} {}; it expires: {}", row.id, purpose(&row), expiry(&row));
                     if *certificate && let Ok(status) = client.status().await {
                         let servers = status.members.iter().flat_map(|row| &row.member).filter(|it| is_server(it));
-                        let servers = Vec::from_iter(servers.map(|it| &*it.address)).join(",");
+                        // After `cairn init`, the first member has port 0 until it has announced its address.
+                        let servers = servers.map(|it| if it.address.ends_with(":0") { "SERVER" } else { &it.address });
+                        let servers = Vec::from_iter(servers).join(",");
                         tell!(
                             "on each worker, run: CAIRN_JOIN_TOKEN=TOKEN cairn start --data-dir DIR --join {servers}"
                         );

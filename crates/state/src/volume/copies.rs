@@ -226,7 +226,7 @@ pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<Resu
             ));
         }
         (_, false) => discard(apply, worker, copy)?,
-        (None, true) if copy.is_directory => match places::for_orphan(&apply.rows, &name)? {
+        (None, true) if copy.is_directory => match places::for_orphan(apply, &name)? {
             Ok(mut volume) => {
                 adopt(apply, &mut volume, worker, &copy)?;
                 settle(apply, volume)?;

@@ -14,7 +14,7 @@ use cairn_model::table::{Read, Table};
 
 use super::{all, borrow, bury, draw_token, find, write};
 use crate::machine::Apply;
-use crate::{calendar, job, namespace, service, table, task};
+use crate::{calendar, format, job, namespace, service, table, task};
 
 /// The volume of a service's place.
 pub(crate) fn of_place(rows: &impl Read, job: &str, place: u32) -> Result<Option<Volume>, Fault> {
@@ -73,13 +73,17 @@ pub fn is_full(rows: &impl Read) -> Result<bool, Fault> {
 }
 
 /// The row for a copy that belongs to nothing, if the place that it was made for has no other volume.
-pub(super) fn for_orphan(rows: &impl Read, name: &str) -> Result<Result<Volume, String>, Fault> {
+pub(super) fn for_orphan(apply: &Apply<'_>, name: &str) -> Result<Result<Volume, String>, Fault> {
     let is_job = |job: &str| namespace::check_prefix(job).and_then(|name| job::check_name("job", name)).is_ok();
     let Some((job, place)) = owner(name).filter(|(job, _)| is_job(job)) else {
         return Ok(Err("its name is not that of a service's volume, JOB-PLACE-NUMBER".into()));
     };
-    Ok(match of_place(rows, &job, place)? {
-        Some(other) => Err(format!("{job}/{place} has the volume {0}; first: cairn volume delete {0}", other.name)),
+    // Unless its job is stopped, the instance gets another volume as soon as that one is deleted.
+    let stop = if apply.has(format::WORDING) { format!("cairn job stop {job}; ") } else { String::new() };
+    Ok(match of_place(&apply.rows, &job, place)? {
+        Some(other) => {
+            Err(format!("{job}/{place} has the volume {0}; first: {stop}cairn volume delete {0}", other.name))
+        }
         None => Ok(Volume { name: name.into(), job, place: Some(place), ..Volume::default() }),
     })
 }
