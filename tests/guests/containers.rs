@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::lab::{HUB, Lab, WORKERS};
+use crate::lab::{CAIRN, HUB, Lab, WORKERS};
 use crate::running::{Running, until};
 
 impl Lab {
@@ -22,7 +22,7 @@ impl Lab {
         // `ip netns exec` would hide the cgroups, without which runc does not start.
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.namespace(machine))).current_dir(self.0.path());
-        Self::start_with(command, machine, &format!("192.168.77.{machine}"), &["--task-user", "nobody"])
+        Self::start_with(command, CAIRN.as_ref(), machine, &format!("192.168.77.{machine}"), &["--task-user", "nobody"])
     }
 
     pub fn write(&self, name: &str, text: &str) {

@@ -1,10 +1,12 @@
 //! Three machines. Each is a network namespace of the test's own, without a route out.
 
+use std::path::Path;
 use std::process::{Command, Output};
 
 use tempfile::TempDir;
 
 use crate::running::{Running, text};
+use crate::small::small_guest;
 
 /// Machine N has the address 192.168.77.N, and node N. The first has the switch, the server and the clients.
 pub const HUB: u8 = 1;
@@ -55,16 +57,16 @@ impl Lab {
     }
 
     pub fn start_as(&self, machine: u8, host: &str) -> Running {
-        Self::start_with(self.on(machine), machine, host, &[])
+        Self::start_with(self.on(machine), CAIRN.as_ref(), machine, host, &[])
     }
 
     /// `command` runs its arguments on the machine.
-    pub fn start_with(mut command: Command, machine: u8, host: &str, more: &[&str]) -> Running {
+    pub fn start_with(mut command: Command, program: &Path, machine: u8, host: &str, more: &[&str]) -> Running {
         let role = if machine == HUB { "server --bootstrap" } else { "worker --join 192.168.77.1:7400" };
         let options = format!(
             "start --insecure --data-dir n{machine} --listen 0.0.0.0:7400 --advertise {host}:7400 --role {role}"
         );
-        command.arg(CAIRN).args(options.split(' ')).args(more);
+        command.arg(program).args(options.split(' ')).args(more);
         Running::spawn(command)
     }
 
@@ -85,6 +87,13 @@ impl Lab {
         assert!(output.status.code() == Some(1) && text(&output.stderr).contains(why), "{line}: {output:?}");
     }
 
+    /// Runs a script in the guest behind a published port. Empty if that does not answer.
+    pub fn guest(&self, from: u8, address: &str, script: &str) -> String {
+        let url = format!("http://{address}/cgi-bin/run");
+        let wget = ["timeout", "20", "busybox", "wget", "-Y", "off", "-qO-", "--post-data", script, &url];
+        text(&self.on(from).args(wget).output().unwrap().stdout).trim().into()
+    }
+
     pub fn is_clean(&self, machine: u8) -> bool {
         !self.sh(machine, "ip -brief link; nft list tables").contains("cairn")
     }
@@ -97,4 +106,12 @@ impl Drop for Lab {
             let _ = Command::new("sh").args(["-c", script, &name]).status();
         }
     }
+}
+
+/// The command line that creates a small VM.
+pub fn create(options: &str) -> String {
+    let guest = small_guest().display().to_string();
+    format!(
+        "vm create {options} --memory 128Mi --kernel '{guest}/vmlinuz' --initrd '{guest}/initrd.img' --append 'console=ttyS0 quiet'"
+    )
 }

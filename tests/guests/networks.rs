@@ -2,26 +2,10 @@
 
 use std::fs;
 
-use crate::lab::{CAIRN, HUB, Lab, WORKERS, stdout};
-use crate::running::{text, until};
+use crate::lab::{CAIRN, HUB, Lab, WORKERS, create, stdout};
+use crate::running::until;
 use crate::signal_emulators;
 use crate::small::small_guest;
-
-impl Lab {
-    /// Runs a script in the guest behind a published port. Empty if that does not answer.
-    fn guest(&self, from: u8, address: &str, script: &str) -> String {
-        let url = format!("http://{address}/cgi-bin/run");
-        let wget = ["timeout", "20", "busybox", "wget", "-Y", "off", "-qO-", "--post-data", script, &url];
-        text(&self.on(from).args(wget).output().unwrap().stdout).trim().into()
-    }
-}
-
-fn create(options: &str) -> String {
-    let guest = small_guest().display().to_string();
-    format!(
-        "vm create {options} --memory 128Mi --kernel '{guest}/vmlinuz' --initrd '{guest}/initrd.img' --append 'console=ttyS0 quiet'"
-    )
-}
 
 #[test]
 fn guests_reach_each_other_and_no_node() {

@@ -7,6 +7,7 @@ mod apply;
 mod artifacts;
 mod backups;
 mod bank;
+mod bank_member;
 mod bounds;
 mod containers;
 mod containment;
