@@ -87,7 +87,7 @@ fn applying_the_earlier_file_ends_the_problem_of_a_rollback() {
 
 #[test]
 fn a_service_does_not_start_empty_beside_what_was_imported_for_it() {
-    let cluster = Secured::start(&[]);
+    let cluster = Secured::start(&["--name", "oak"]);
     let root = cluster.root();
     root.does("run -- true");
     cluster.shell("mkdir pgdata data; tar cf wrong.tar pgdata; tar cf right.tar data");
@@ -98,6 +98,10 @@ fn a_service_does_not_start_empty_beside_what_was_imported_for_it() {
     root.does(&format!("volume import db/0 {} --replace", cluster.path("right.tar")));
     assert!(!root.does("volume list").contains("stale"));
     apply(&cluster, "jobs", 0);
+    for command in ["volume list", "job status db"] {
+        assert!(root.does(command).contains("1 (oak)"), "{command}");
+        assert!(!root.does(&format!("{command} -o simple")).contains("oak"), "{command}");
+    }
 }
 
 #[test]

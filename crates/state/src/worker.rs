@@ -20,7 +20,7 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::NodeId;
 use cairn_model::limits::{KEPT_LEASE, WORKER_AWAY, WORKER_LEASE, WORKER_LEASE_MARGIN};
 use cairn_model::proto::v1::{self, MemberRole, Resources, Task, Worker, WorkerStatus};
-use cairn_model::rules::scheduling::label;
+use cairn_model::rules::scheduling::title;
 pub use cairn_model::rules::worker::check_features;
 use cairn_model::table::{Read, Table};
 use cairn_model::time::ClusterTime;
@@ -74,11 +74,6 @@ pub fn of_members(rows: &impl Read) -> Result<Vec<Worker>, Fault> {
 /// The database failed.
 pub fn find(rows: &impl Read, id: NodeId) -> Result<Option<Worker>, Fault> {
     table::find(rows, Table::Workers, &number_key(id.0))
-}
-
-/// A worker's id with its name, as in `5 (w2)`. Operators know a machine by its name, whose number need not be the id.
-pub fn title(worker: &Worker) -> String {
-    label(worker, "name").map_or(worker.id.to_string(), |name| format!("{} ({name})", worker.id))
 }
 
 /// The [`title`] of a worker, or only the id of one that was removed.

@@ -7,7 +7,7 @@ pub(super) use cairn_jobs::worker::status_name;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::{Counted, Member, MemberRole, Worker, WorkerStatus};
 use cairn_model::rules::member::is_server;
-use cairn_model::rules::scheduling::units_of;
+use cairn_model::rules::scheduling::{self, units_of};
 use cairn_model::rules::task;
 use cairn_sdk::client::Client;
 use clap::Subcommand;
@@ -94,9 +94,13 @@ pub(crate) async fn optional_id(client: &Client, name: &Option<WorkerName>) -> R
 
 /// A worker's id for a message, with its name if that can be found.
 pub(crate) async fn title(client: &Client, id: u64) -> String {
-    let workers = client.list_workers().await.unwrap_or_default();
-    let name = workers.iter().find(|it| it.id == id).and_then(cairn_jobs::worker::name);
-    name.map_or(id.to_string(), |name| format!("{id} ({name})"))
+    titles(client, Output::Table).await(id)
+}
+
+/// Formats workers' ids for a column. Only a table for people has their names.
+pub(crate) async fn titles(client: &Client, output: Output) -> impl Fn(u64) -> String + use<> {
+    let workers = if output == Output::Table { client.list_workers().await.unwrap_or_default() } else { Vec::new() };
+    move |id| workers.iter().find(|it| it.id == id).map_or(id.to_string(), scheduling::title)
 }
 
 fn list(output: Output, workers: &[Listed]) {

@@ -130,11 +130,12 @@ pub(super) async fn status(
         causes.retain(|cause| !cause.is_empty());
         waits.insert(task.id, causes.join("; its last attempt: "));
     }
+    let title = crate::admin::worker::titles(client, connection.output).await;
     let row = |task: &&Task| {
         vec![
             task::name(task).to_owned(),
             task.instance.as_ref().map_or(0, |instance| instance.version).to_string(),
-            worker(task).map_or("-".into(), |worker| worker.to_string()),
+            worker(task).map_or("-".into(), &title),
             address(task, &hosts),
             match health(task) {
                 // No check has failed yet. Scripts rely on the word that the other formats have.

@@ -8,9 +8,9 @@ use cairn_model::ids::NodeId;
 use cairn_model::limits::WORKER_LEASE;
 use cairn_model::problems::{Kind, Problem, RUNBOOKS, Scope, Subject};
 use cairn_model::proto::v1::{Head, Member, MemberRole, WorkerStatus};
+use cairn_model::rules::scheduling::title;
 use cairn_model::time::ClusterTime;
 use cairn_state::table::View;
-use cairn_state::worker::title;
 use cairn_state::{member, namespace, task, volume, worker};
 
 use super::Findings;

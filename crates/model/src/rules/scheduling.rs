@@ -61,6 +61,11 @@ pub fn label<'a>(worker: &'a Worker, name: &str) -> Option<&'a str> {
     worker.features.iter().find_map(|feature| feature.strip_prefix(name)?.strip_prefix('='))
 }
 
+/// A worker's id with its name, as in `5 (w2)`. Operators know a machine by its name, whose number need not be the id.
+pub fn title(worker: &Worker) -> String {
+    label(worker, "name").map_or(worker.id.to_string(), |name| format!("{} ({name})", worker.id))
+}
+
 /// Parses a cost such as `0.35`, into millionths.
 pub fn parse_cost(text: &str) -> Option<u64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));

@@ -15,7 +15,7 @@ use cairn_sdk::client::{Client, ClientError};
 use clap::Subcommand;
 use serde_json::json;
 
-use super::worker::{id_of, optional_id};
+use super::worker::{id_of, optional_id, titles};
 use crate::units::bytes_text;
 use crate::vm::orders;
 use crate::{Connection, Failure, Output, output};
@@ -115,10 +115,11 @@ impl VolumeCommand {
         };
         let all = client.list_volumes().await?;
         match self {
-            Self::List => list(connection.output, &rows(&all)),
+            Self::List => list(&client, connection.output, &rows(&all)).await,
             Self::Status { name } => {
                 let name = &find(&client, &all, name)?.name;
-                list(connection.output, &Vec::from_iter(rows(&all).into_iter().filter(|row| row.name == name)));
+                let copies = Vec::from_iter(rows(&all).into_iter().filter(|row| row.name == name));
+                list(&client, connection.output, &copies).await;
             }
             Self::Move { name, to, cancel } => {
                 let volume = find(&client, &all, name)?;
@@ -235,7 +236,7 @@ fn find<'a>(client: &Client, all: &'a ListVolumesReply, name: &str) -> Result<&'
     }))
 }
 
-fn list(output: Output, rows: &[Row<'_>]) {
+async fn list(client: &Client, output: Output, rows: &[Row<'_>]) {
     let vm = |row: &Row<'_>| row.volume.filter(|volume| volume.place.is_none()).map(|volume| volume.job.clone());
     let instance = |row: &Row<'_>| row.volume.and_then(instance);
     let generation =
@@ -255,11 +256,12 @@ fn list(output: Output, rows: &[Row<'_>]) {
         };
         return output::json(&rows.iter().map(one).collect());
     }
+    let title = titles(client, output).await;
     let one = |row: &Row<'_>| {
         let cells = [
             Some(row.name.to_owned()),
             vm(row).or(instance(row)),
-            (row.worker > 0).then(|| row.worker.to_string()),
+            (row.worker > 0).then(|| title(row.worker)),
             generation(row).map(|generation| generation.to_string()),
             Some(row.state().into()),
             row.used_bytes().map(bytes_text),
