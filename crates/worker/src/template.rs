@@ -275,6 +275,8 @@ mod tests {
         assert_eq!(listed.unwrap(), "2=h:80 10=[::1]:81 ");
         assert_eq!(rendered("{% if key('/b', none) is none %}unset{% endif %}").unwrap(), "unset");
         assert_eq!(rendered("{{ service('web')[0].ports.admin }}").unwrap(), "90");
+        let attributes = cairn_model::rules::template::INSTANCE_ATTRIBUTES.join(" ");
+        assert_eq!(rendered("{{ service('web')[0] | sort | join(' ') }}").unwrap(), attributes);
     }
 
     #[test]

@@ -1,11 +1,13 @@
 //! The `[template.NAME]` tables of a job's file.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use cairn_model::error::{Context, Fault};
 use cairn_model::limits::TEMPLATES_BYTES_MAX;
 use cairn_model::proto::v1::Template;
 use cairn_model::proto::v1::template::OnChange;
+use cairn_model::rules::template::INSTANCE_ATTRIBUTES;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use toml::Table;
@@ -53,15 +55,16 @@ fn read(name: &str, file: TemplateFile, origin: &dyn Origin, vars: &mut Vars) ->
         return Err(Fault::new(format!("it has {} bytes; at most {TEMPLATES_BYTES_MAX}", text.len())));
     }
     // The engine takes a variable that is set inside an `if` for undefined after it.
-    let words = || {
-        code(&text).map(|code| code.split(|it: char| !it.is_alphanumeric() && it != '_').filter(|it| !it.is_empty()))
-    };
-    let is_set = |variable: &String| words().any(|words| words.take(2).eq(["set", variable]));
+    let is_set = |variable: &String| code(&text).any(|code| tokens(code).starts_with(&["set", variable]));
     for unknown in
         origin.check_template(name, &text).map_err(Fault::new)?.into_iter().filter(|variable| !is_set(variable))
     {
         origin
             .warn(format!("the template {name} uses {unknown}, which is not defined; there are env, key and service"));
+    }
+    for unknown in instance_attributes(&text).into_iter().filter(|it| !INSTANCE_ATTRIBUTES.contains(it)) {
+        let known = INSTANCE_ATTRIBUTES.join(", ");
+        origin.warn(format!("the template {name} uses .{unknown} of an instance, which has only {known}"));
     }
     let (on_change, signal) = match file.on_change.as_deref() {
         None | Some("restart") => (OnChange::Restart, String::new()),
@@ -105,6 +108,48 @@ fn calls<'a>(text: &'a str, function: &'a str) -> impl Iterator<Item = (&'a str,
     })
 }
 
+/// The attributes that a template reads from `service("a")[0]`, and from the variable of a loop over `service("a")`.
+fn instance_attributes(text: &str) -> BTreeSet<&str> {
+    let mut found = BTreeSet::new();
+    // The variables of the open loops, each with whether it is an instance.
+    let mut loops = Vec::new();
+    for tokens in code(text).map(tokens) {
+        match tokens[..] {
+            ["for", variable, "in", ref list @ ..] => loops.push((variable, matches!(list, ["service", "(", _, ")"]))),
+            ["for", ..] => loops.push(("", false)),
+            ["endfor"] => _ = loops.pop(),
+            _ => {}
+        }
+        let is_instance = |variable| loops.iter().rfind(|it| it.0 == variable).is_some_and(|it| it.1);
+        for at in (0..tokens.len()).filter(|at| tokens[..*at].last() != Some(&".")) {
+            found.extend(match tokens[at..] {
+                ["service", "(", _, ")", "[", _, "]", ".", attribute, ..] => Some(attribute),
+                [variable, ".", attribute, ..] if is_instance(variable) => Some(attribute),
+                _ => None,
+            });
+        }
+    }
+    found
+}
+
+/// Splits the inside of a tag into words, quoted texts and single characters.
+fn tokens(code: &str) -> Vec<&str> {
+    let is_word = |it: char| it.is_alphanumeric() || it == '_';
+    let mut rest = code.trim_matches(['+', '-']);
+    let next = || {
+        rest = rest.trim_start();
+        let end = match rest.chars().next()? {
+            quote @ ('"' | '\'') => rest[1..].find(quote).map(|at| at + 2),
+            first if is_word(first) => rest.find(|it| !is_word(it)),
+            other => Some(other.len_utf8()),
+        };
+        let (token, after) = rest.split_at(end.unwrap_or(rest.len()));
+        rest = after;
+        Some(token)
+    };
+    std::iter::from_fn(next).collect()
+}
+
 /// The expressions and statements of a template, without its comments and its plain text.
 fn code(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
@@ -119,4 +164,18 @@ fn code(mut text: &str) -> impl Iterator<Item = &str> {
             }
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_attributes_of_instances_are_collected() {
+        let text =
+            "{{ service('db')[0].adress }} {%- for it in service('web') -%} it.text {{ it.ports.admin ~ 'it.é' }}
+            {% for it in others %}{{ it.shadowed }}{% endfor %} {{ env.it.other ~ it.hots }} {% endfor %} {{ it.after }}
+            {% for it in service('web') | map(attribute='ports') %}{{ it.admin }}{% endfor %} {{ → ' }}";
+        assert_eq!(Vec::from_iter(instance_attributes(text)), ["adress", "hots", "ports"]);
+    }
 }

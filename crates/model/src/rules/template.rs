@@ -11,6 +11,9 @@ use crate::proto::v1::{Task, Template};
 /// The variable with the directory of the rendered templates.
 pub const TEMPLATE_DIR: &str = "TEMPLATE_DIR";
 
+/// The attributes of each instance that `service()` lists.
+pub const INSTANCE_ATTRIBUTES: [&str; 6] = ["address", "host", "index", "port", "ports", "worker"];
+
 /// The templates of a task.
 pub fn of(task: &Task) -> &[Template] {
     task.options.as_ref().map_or(&[], |options| &options.templates)
