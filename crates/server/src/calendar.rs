@@ -39,6 +39,7 @@ fn sets_deadline(kind: &Kind) -> bool {
     match kind {
         Kind::RunExecutor(_) => true,
         Kind::ChangeAccess(it) => matches!(&it.change, Some(Change::CreateToken(token)) if token.ttl_ms > 0),
+        Kind::SubmitWith(it) => !it.once.is_empty(),
         Kind::PutJob(it) => it.spec.iter().any(|spec| !spec.schedule.is_empty()),
         kind => records::starts_timer(kind),
     }
