@@ -44,6 +44,16 @@ impl Client {
     /// Whether the cluster is known to be in an earlier format than this one.
     #[doc(hidden)]
     pub async fn is_before(&self, format: u32) -> Result<bool, ClientError> {
+        if !self.is_member_before(format).await? {
+            return Ok(false);
+        }
+        // A member that has just joined reports the format of an empty state. It answers a read only once it has caught
+        // up, whatever the answer is.
+        let _ = self.list_workers().await;
+        self.is_member_before(format).await
+    }
+
+    async fn is_member_before(&self, format: u32) -> Result<bool, ClientError> {
         let status = self.status_of(StatusRequest { servers_only: true }).await?;
         // A worker-only node knows no format.
         Ok(status.format < format && (status.format > 0 || status.role != "worker"))
