@@ -167,6 +167,7 @@ impl Oracles {
             Box::<worker_leases::WorkerLeases>::default(),
             Box::<formats::Formats>::default(),
             Box::<auto_compaction::AutoCompaction>::default(),
+            Box::<timers::ClockSwitches>::default(),
             Box::new(far::Far),
             Box::new(exactly_once::ExactlyOnce),
             Box::new(linearizable::Linearizable),
