@@ -29,6 +29,8 @@ pub(super) const RUNS_MAX: Duration = Duration::from_secs(120);
 /// What each put adds to that under a quota: a small one admits only a few puts between two compactions.
 const PUT_UNDER_QUOTA: Duration = Duration::from_millis(200);
 
+/// A step that is likely to be under way when a poisonous run kills its host.
+pub(crate) const LONG_STEP_MS: u64 = 25_000;
 /// The limit of concurrent helpers.
 pub const HELPERS_MAX: u64 = 1;
 /// The key that runs set under a quota.
@@ -55,6 +57,9 @@ struct Seen {
     timers: Timers,
     /// The labels of the hosts that the load has killed, stopped or frozen.
     struck: Vec<String>,
+    /// Those that it has frozen. A stall counts against the run that executes. The host then registers again under the
+    /// same label, and may be poisoned afterwards.
+    frozen: Vec<String>,
     /// The tokens of all attempts of each step, by its key.
     attempts: BTreeMap<String, Vec<u64>>,
     /// The outcome of each operation, by run and number.
@@ -142,6 +147,10 @@ impl Life {
 
     pub fn strike(&self) {
         self.ledger.seen().struck.push(self.label.clone());
+    }
+
+    pub(crate) fn freeze(&self) {
+        self.ledger.seen().frozen.push(self.label.clone());
     }
 
     pub async fn poisoned(&self) {
@@ -341,6 +350,9 @@ impl Check<'_> {
         // Culprits are found one after the other.
         let poisons = self.started.iter().filter(|started| is_poison(&started.ops)).count() as u32;
         let mut patience = Patience::begin(RUNS_MAX * poisons.max(1));
+        // Suspects are tried one at a time, too, and a step that fails runs again.
+        let long_steps = self.started.iter().filter(|started| matches!(started.ops[..], [Op::Step(LONG_STEP_MS)]));
+        patience.extend(Duration::from_millis(2 * LONG_STEP_MS * long_steps.count() as u64));
         let mut puts = None;
         loop {
             if self.features.has_quota
@@ -404,7 +416,8 @@ impl Check<'_> {
             let is_cut_short = is_unreported && seen.struck.iter().any(is_blamed);
             if only_waits && !is_cut_short
                 || seen.explained.contains(&run.lost_host)
-                || seen.poisoned.iter().any(is_blamed) && !seen.first_victims.values().any(is_blamed)
+                || seen.poisoned.iter().any(is_blamed)
+                    && !seen.first_victims.values().chain(&seen.frozen).any(is_blamed)
             {
                 self.violations.add(QUARANTINE, format!("{run:?}"));
             }

@@ -115,6 +115,7 @@ impl Process {
                     // The handlers are tasks of their own: they go on, and their records queue meanwhile.
                     let mut serves = pin!(host.serve());
                     if client.within(span / 2, &mut serves).await.is_none() {
+                        life.freeze();
                         client.pause(frozen).await;
                         client.within(span / 2, serves).await;
                     }
@@ -230,7 +231,7 @@ impl Operator {
         let ops = match self.poisons > 0 && self.rng.chance(300) {
             _ if is_interrupted => vec![Op::Put; 30],
             true => vec![Op::Sleep(self.rng.range(0, 3_000)), Op::Poison],
-            false if self.poisons > 0 && self.rng.chance(200) => vec![Op::Step(25_000)],
+            false if self.poisons > 0 && self.rng.chance(200) => vec![Op::Step(workflows::LONG_STEP_MS)],
             false if self.features.is_modern && self.rng.chance(50) => {
                 (0..4).flat_map(|_| [program::IMPATIENT, Op::Restart(false)]).collect()
             }
