@@ -9,6 +9,7 @@ use cairn_model::limits::{OUTAGE_PATIENCE, STARVING_AFTER};
 use cairn_model::proto::v1::control_job::Verb;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::hold::Cause;
 use cairn_model::proto::v1::{
     Affinity, Group, JobSpec, JobStep, Scheduling, Task, TaskOptions, TaskPhase, WorkerStatus,
 };
@@ -24,6 +25,8 @@ use crate::oracle::placement::GPUS;
 
 /// Any one step, on a cluster without faults.
 const STEP_MAX: Duration = Duration::from_secs(20);
+/// All tasks of other loads that starve.
+const TURN_MAX: Duration = Duration::from_secs(600);
 /// A task that runs until it is stopped, in milliseconds.
 const LONG: u64 = 300_000;
 const SERVICE: &str = "crowded";
@@ -100,8 +103,15 @@ async fn starvation(submitter: &mut Submitter, worker: u64) -> Result<(), String
     let client = submitter.client.clone();
     let mut small = vec![submitter.submit_to(worker, 1, 0, 3_000).await?];
     let large = submitter.submit_to(worker, GPUS, 0, 100).await?;
-    let patience = Patience::begin(STARVING_AFTER + STEP_MAX);
+    let mut patience = Patience::begin(STARVING_AFTER + STEP_MAX);
+    let turn = Patience::begin(TURN_MAX);
     while read(&client, large).await?.attempts.is_empty() {
+        // A small cluster keeps room for one starving task at a time, and other loads' tasks may have waited longer.
+        let mut holds = client.list_workers().await.map_err(failed)?.into_iter().flat_map(|worker| worker.holds);
+        if holds.any(|hold| hold.cause() == Cause::Starvation && hold.task < large.0) {
+            turn.pause("earlier starving tasks do not start").await?;
+            patience = Patience::begin(STARVING_AFTER + STEP_MAX);
+        }
         if read(&client, small[small.len() - 1]).await?.phase() != TaskPhase::Pending {
             small.push(submitter.submit_to(worker, 1, 0, 6_000).await?);
         }
