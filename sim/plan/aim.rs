@@ -655,6 +655,11 @@ const AIMS: &[(&str, Aim)] = &[
         add(rng, plan, 15_000, Fault::Transfer { to: 1 });
         let (node, down) = (member(rng, plan), millis(rng, 500, 14_000));
         add(rng, plan, 25_000, Fault::Kill { node, down });
+        if rng.chance(500) {
+            // Longer than a lease, for the tasks with `disconnect`.
+            let (node, span) = (runner(rng, plan), millis(rng, 14_000, 22_000));
+            add(rng, plan, 25_000, Fault::Cut { links: Links::Isolate { node }, span });
+        }
     }),
     ("all-servers-freeze-together", |rng, plan| {
         (plan.submitters, plan.tasks) = (1, 6);

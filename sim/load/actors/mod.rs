@@ -12,6 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use cairn_model::io::RngStream;
 use cairn_model::proto::authpb::permission::Type;
+use cairn_model::rules::actor::{ACTIVATIONS, STATES};
 use cairn_sdk::actor::System;
 use cairn_sdk::client::Client;
 use futures_util::future::try_join_all;
@@ -228,6 +229,28 @@ impl Machine {
         sleep(Duration::from_millis(300)).await;
     }
 
+    /// Deletes the claim of an activation that is about to save, as the end of its lease would. A node that has lost its
+    /// lease notices that too soon for faults alone to get such a save refused.
+    async fn check_fence(&self, run: &Run) {
+        const ADDRESS: &str = "own/fenced";
+        let Some((mut caller, node)) = self.caller() else { return };
+        let saves = node.spawn(async move { caller.ask_own(ADDRESS, Act::Save(2_000, false)).await });
+        let (client, operator) = run.client(CLIENT_TIMEOUT);
+        let late_save = operator.spawn(async move {
+            sleep(Duration::from_secs(1)).await;
+            let (claim, state) = (format!("{ACTIVATIONS}{ADDRESS}"), format!("{STATES}{ADDRESS}"));
+            let is_fenced = client.delete(&claim, None).await.ok()? && client.get(&state).await.ok()?.is_none();
+            saves.await.ok()?;
+            let saved = client.get(&state).await.ok()?;
+            // On a slow network, the claim may have gone before the actor started, which then claims again.
+            let is_claimed = client.get(&claim).await.ok()?.is_some();
+            saved.filter(|_| is_fenced && !is_claimed)
+        });
+        if let Ok(Some(saved)) = late_save.await {
+            self.ledger.fault("an activation without its claim saves nothing", format!("{saved:?}"));
+        }
+    }
+
     /// Repeats a check on this node until it passes.
     async fn eventually<F>(&self, what: &str, check: impl Fn(Caller) -> F) -> Result<(), Verdict>
     where
@@ -317,6 +340,7 @@ impl Load for Actors {
         try_join_all(all.iter().map(|it| it.eventually("all actors answer", reach_all))).await?;
         try_join_all(all.iter().map(|it| it.eventually("monitors fire when actors stop", hear_exits))).await?;
         try_join_all(all.iter().map(|it| it.eventually("all actors answer again", reach_all))).await?;
+        all[0].check_fence(run).await;
         let first = run.rng("last actor node").range(0, 3) as usize;
         let [last, killed, stopped] = [0, 1, 2].map(|step| &all[(first + step) % 3]);
         last.eventually("monitors are set", watch_all).await?;

@@ -196,6 +196,8 @@ impl Author {
             (8, _) if is_deployed && self.rng.chance(200) => Further::Timeouts(span).op(),
             (8, Target::Exclusive(_)) if self.is_modern => Further::Abandon(self.script(target, Vec::new())).op(),
             (9..=11, _) => Op::Call(self.draw(first, depth + 1)),
+            // Only a delay above the allowed skew of clocks can be seen to end early.
+            (12, _) if self.rng.chance(400) => Op::Send(self.draw(0, depth + 1), 5_000),
             (12, _) => Op::Send(self.draw(0, depth + 1), span),
             (13 | 14, _) => {
                 let target = Target::Exclusive(self.rng.range(0, 4) as usize);

@@ -52,6 +52,8 @@ impl Load for Placement {
                 for _ in 0..size {
                     let (millis, no_rerun) = (*rng.pick(&[300, 4_000, 12_000]), rng.chance(100));
                     let disconnect_ms = *rng.pick(&[0, 0, 3_000, 20_000]);
+                    // It must be able to outlive its worker's lease.
+                    let millis = millis + disconnect_ms;
                     let options = TaskOptions {
                         scheduling: Some(rules.clone()),
                         no_rerun,
