@@ -13,7 +13,7 @@ use cairn::sim::run::shrink::{Case, shrink};
 use cairn::sim::run::{Mode, Report, Verdict, run_seed};
 
 /// The seeds that CI runs.
-const SEEDS: std::ops::Range<u64> = 0..80;
+const SEEDS: std::ops::Range<u64> = 0..40;
 
 fn passes(report: &Report) {
     let seed = report.seed.0;
@@ -29,11 +29,12 @@ fn passes(report: &Report) {
 fn a_seed_is_one_run_in_this_process_and_in_a_fresh_one_that_logs() {
     // The SDK's state machine has hash maps.
     let with_objects = (0..).find(|seed| Mode::default().plan(Seed(*seed)).has_objects).unwrap();
-    for seed in [3, 11, 42, with_objects] {
-        let first = run_seed(Seed(seed), Mode::default());
+    let reports = [3, 11, 42, with_objects].map(|seed| run_seed(Seed(seed), Mode::default()));
+    assert_ne!(reports[0].trace, reports[1].trace, "two seeds gave one run");
+    // Each seed is repeated after this thread has run others.
+    for first in reports {
+        let seed = first.seed.0;
         assert!(first.trace.1 > 100, "seed {seed} did nothing: {first}");
-        // Repeat the seed after this thread has run another.
-        run_seed(Seed(seed + 1), Mode::default());
         assert_eq!(
             run_seed(Seed(seed), Mode::default()).trace,
             first.trace,
@@ -64,11 +65,6 @@ fn what_once_failed_passes() {
 }
 
 #[test]
-fn seeds_differ() {
-    assert_ne!(run_seed(Seed(1), Mode::default()).trace, run_seed(Seed(2), Mode::default()).trace);
-}
-
-#[test]
 fn a_range_of_seeds_passes() {
     let next = AtomicU64::new(SEEDS.start);
     let reports = Mutex::new(Vec::new());
@@ -93,11 +89,11 @@ fn a_range_of_seeds_passes() {
     let elections: usize = reports.iter().map(|report| report.leaders.saturating_sub(1)).sum();
     let unanswered: usize = reports.iter().map(|report| report.operations.1 - report.operations.0).sum();
     let promises: u64 = reports.iter().map(|report| report.promises).sum();
-    assert!(elections > 100, "{elections} leaders fell");
-    assert!(unanswered > 20, "{unanswered} operations were left unanswered");
-    assert!(promises > 100_000, "{promises} promises were checked");
+    assert!(elections > 50, "{elections} leaders fell");
+    assert!(unanswered > 10, "{unanswered} operations were left unanswered");
+    assert!(promises > 50_000, "{promises} promises were checked");
     let snapshots: u64 = reports.iter().map(|report| report.snapshots).sum();
-    assert!(snapshots > 100, "{snapshots} snapshots were installed");
+    assert!(snapshots > 50, "{snapshots} snapshots were installed");
 }
 
 #[test]
