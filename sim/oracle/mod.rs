@@ -43,6 +43,7 @@ pub(crate) mod problems;
 pub mod promise;
 pub mod quota;
 pub mod recovery;
+pub mod reports;
 pub mod revisions;
 pub(crate) mod served;
 pub mod services;
@@ -165,6 +166,7 @@ impl Oracles {
         all.0.extend([
             Box::<sessions::Sessions>::default() as Box<dyn Oracle>,
             Box::<worker_leases::WorkerLeases>::default(),
+            Box::<reports::Reports>::default(),
             Box::<formats::Formats>::default(),
             Box::<auto_compaction::AutoCompaction>::default(),
             Box::<timers::ClockSwitches>::default(),

@@ -235,6 +235,16 @@ const AIMS: &[(&str, Aim)] = &[
             let at = Duration::from_secs(4 + 28 * round) + millis(rng, 0, 2_500);
             plan.faults.push((at, Fault::Strand { node, span: millis(rng, 17_000, 25_000) }));
         }
+        if rng.chance(300) {
+            // Instead, the worker-only nodes still reach that member, which cannot commit their renewals.
+            plan.workers = plan.workers.max(3);
+            let these = 1 << node | ((1 << plan.workers) - 1) << plan.nodes;
+            for (_, fault) in &mut plan.faults {
+                if let Fault::Strand { span, .. } = *fault {
+                    *fault = Fault::Cut { links: Links::Halves { these }, span };
+                }
+            }
+        }
     }),
     ("attempts-whose-directories-are-removed", |rng, plan| {
         (plan.submitters, plan.tasks, plan.stubborn_permille) = (3, 12, 900);
@@ -392,6 +402,10 @@ const AIMS: &[(&str, Aim)] = &[
     ("members-that-change-at-once", |rng, plan| {
         (plan.nodes, plan.voters_max) = (*rng.pick(&[5, 6, 7]), 3);
         plan.retention.in_memory = *rng.pick(&[0, plan.retention.in_memory]);
+        if plan.retention.in_memory == 0 {
+            // Committed entries come from the disk one by one, so the commit index runs ahead of them.
+            plan.flow.committed_bytes = 1;
+        }
         let at = millis(rng, 300, 3_000);
         for node in plan.nodes.div_ceil(2)..plan.nodes {
             if !plan.is_late(node) {

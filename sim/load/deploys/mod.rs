@@ -17,7 +17,7 @@ pub(crate) use self::shop::POOL;
 use self::shop::{CARTS, Defect, Hop, LEADER, SHELF, Sender};
 use super::Load;
 use crate::cluster::{CLIENT_TIMEOUT, Cluster};
-use crate::host::timer::sleep;
+use crate::host::timer::{sleep, timeout};
 use crate::host::world::{Down, Host};
 use crate::oracle::deploys::{GRACEFUL, Ledger};
 use crate::oracle::jobs::Patience;
@@ -151,6 +151,18 @@ impl Deploys {
                     }
                 }
                 2 => {
+                    // The node stops while these are on their way through it.
+                    let (sender, system) = (Sender::new(&self.ledger), customers.system.clone());
+                    let burst: Vec<_> = (0..16).map(|_| hops(&mut rng)).collect();
+                    let sent = customers.handle.spawn(async move {
+                        for mut hops in burst {
+                            hops[0].asks = false;
+                            if !sender.send(&system, &hops).await {
+                                break;
+                            }
+                        }
+                    });
+                    drop(timeout(Duration::from_secs(1), sent).await);
                     oldest().shut_down(&self.ledger).await;
                     sleep(overlap / 8).await;
                     add(boot(Defect::None).await?);
