@@ -85,8 +85,16 @@ impl<'a> Room<'a> {
         if self.scene.workers().next().is_none() {
             return self.is_refused.then(|| "another program has its port on every worker".into());
         }
-        let port = if self.is_refused { "; another program has its port on the other workers" } else { "" };
-        never_fits(self.scene.workers(), task).map(|why| why + port)
+        never_fits(self.scene.workers(), task).map(|why| self.with_refusals(why))
+    }
+
+    /// Adds the reason for the workers that the scene leaves out.
+    fn with_refusals(&self, why: String) -> String {
+        if self.is_refused && !why.is_empty() {
+            why + "; another program has its port on the other workers"
+        } else {
+            why
+        }
     }
 
     /// Why a task cannot start, whatever the workers have.
@@ -204,7 +212,7 @@ impl<'a> Room<'a> {
         let home = task.instance.as_ref().map_or(0, |instance| instance.home);
         match scene.worker(home).and_then(|it| scheduler::obstacle(task, it, self.view.cluster.now)) {
             Some(obstacle) => format!("its volume is on worker {home}: {obstacle}"),
-            None => self.never_fits(task).unwrap_or_else(|| scene.summary(task)),
+            None => self.never_fits(task).unwrap_or_else(|| self.with_refusals(scene.summary(task))),
         }
     }
 
