@@ -16,8 +16,14 @@ const WORKER_TIMEOUT: Duration = Duration::from_millis(2_700);
 
 /// Waits for the start of a worker's answer.
 pub(super) async fn promptly<T>(server: &Server, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let answer = server.io.clock.timeout(WORKER_TIMEOUT, call).await;
-    answer.unwrap_or_else(|_| Err(Status::unavailable(format!("no answer within {WORKER_TIMEOUT:?}"))))
+    match server.io.clock.timeout(WORKER_TIMEOUT, call).await {
+        // The worker has refused this server's credential, not the caller's.
+        Ok(Err(status)) if status.code() == tonic::Code::Unauthenticated => Err(Status::unavailable(
+            "the node at its address refuses this server; it may have joined again as another worker",
+        )),
+        Ok(answer) => answer,
+        Err(_) => Err(Status::unavailable(format!("no answer within {WORKER_TIMEOUT:?}"))),
+    }
 }
 
 /// One such call.
