@@ -107,7 +107,10 @@ fn a_key_is_used_once() {
     for _ in 0..2 {
         let output = cairn(&node.address, &["--once", "invoice-1", "sh", "-c", &script]).output().unwrap();
         assert_eq!((text(&output.stdout).as_str(), output.status.code()), ("done\n", Some(0)));
+        assert!(!text(&output.stderr).contains("warning"));
     }
+    let other = cairn(&node.address, &["--once", "invoice-1", "true"]).output().unwrap();
+    assert!(text(&other.stderr).contains("this command does not run"));
     assert_eq!(fs::read_to_string(count).unwrap(), "x\n");
 }
 

@@ -141,6 +141,14 @@ pub(crate) async fn warn(client: &Client, job: Option<&str>, spec: Option<&TaskS
     }
 }
 
+/// Warns if an idempotency key has led to a task with another command than the `wanted` one.
+async fn warn_of_other_command(client: &Client, id: TaskId, wanted: Option<TaskSpec>) {
+    let earlier = client.get_task(By::Id(id.0)).await.ok().and_then(|reply| reply.found?.spec);
+    if earlier.zip(wanted).is_some_and(|(earlier, wanted)| earlier.command != wanted.command) {
+        tell!("warning: this command does not run: task {id} has used the key of --once for another command");
+    }
+}
+
 /// Warns if a task has limits, and may be placed on a worker that cannot enforce them.
 async fn warn_of_limits(client: &Client, spec: Option<&TaskSpec>, options: Option<&TaskOptions>) {
     let Some(spec) = spec.filter(|_| options.is_some_and(|options| options.limits.is_some())) else { return };
@@ -197,13 +205,17 @@ impl TaskCommand {
                 warn(&client, None, submission.spec.as_ref(), submission.options.as_ref()).await;
                 let is_plain =
                     submission.options.is_none() && submission.input.is_empty() && submission.once.is_empty();
+                let wanted = submission.spec.clone();
                 let SubmitTaskReply { id, name, created } = match is_plain {
                     true => client.submit_task(submission.spec.unwrap_or_default()).await?,
                     false => client.submit_with(submission).await?,
                 };
+                if !created {
+                    warn_of_other_command(&client, TaskId(id), wanted).await;
+                }
                 let document = json!({ "id": id, "name": name, "created": created });
                 let row = [id.to_string(), name.clone(), created.to_string()];
-                let done = if created { "is submitted" } else { "was submitted before, with the same specification" };
+                let done = if created { "is submitted" } else { "was submitted before" };
                 output::told(connection.output, &document, &row, format_args!("task {name} ({id}) {done}"));
             }
             Self::Exec(exec) => return exec.run(&client).await,

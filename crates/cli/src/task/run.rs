@@ -78,10 +78,12 @@ async fn run_task(connection: &Connection, spec: &Spec, submitted: &mut Option<T
     let submission = spec.submission(&client).await?;
     super::warn(&client, None, submission.spec.as_ref(), submission.options.as_ref()).await;
     let mut output = Output::open(submission.spec.as_ref().is_some_and(|spec| spec.retries > 0))?;
+    let wanted = submission.spec.clone();
     let SubmitTaskReply { id, created, .. } = submit(&client, submission).await?;
     let id = TaskId(id);
     *submitted = Some(id);
     if !created {
+        super::warn_of_other_command(&client, id, wanted).await;
         tell!("task {id} was submitted before; following it");
     }
     // Only an interrupt stops the task; closing the terminal leaves it running.
