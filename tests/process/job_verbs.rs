@@ -120,6 +120,10 @@ fn likely_mistakes_get_a_warning() {
     for (lines, warning) in [
         ("run = ''", r#"run = "" means "once""#),
         ("[env]\nretries = 3", "retries is under [env]"),
+        (
+            "[template.up]\ntext = \"{{ service('db') | map(attribute='hots') | join }}\"",
+            "the template up uses .hots of an instance, which has only address, host, index, port, ports, worker (in /",
+        ),
         ("run = 'always'\nspread = 'zoen'", "no worker has a label zoen"),
     ] {
         it.write(&format!("command = ['true']\n{lines}"));

@@ -18,24 +18,25 @@ use crate::upload::{Source, Sources};
 /// By default, paths start from the working directory.
 #[derive(Default)]
 pub(crate) struct Beside {
-    dir: PathBuf,
+    file: Option<PathBuf>,
     /// The files of a VM that are to be uploaded.
     pub(crate) sources: RefCell<Sources>,
 }
 
 impl Beside {
     pub(crate) fn file(path: &Path) -> Self {
-        Self { dir: path.parent().unwrap_or(Path::new("")).into(), ..Self::default() }
+        Self { file: Some(path.into()), ..Self::default() }
     }
 }
 
 impl Origin for Beside {
     fn dir(&self) -> &Path {
-        &self.dir
+        self.file.as_deref().and_then(Path::parent).unwrap_or(Path::new(""))
     }
 
     fn warn(&self, text: String) {
-        tell!("warning: {text}");
+        let file = self.file.as_ref().map(|file| format!(" (in {})", file.display())).unwrap_or_default();
+        tell!("warning: {text}{file}");
     }
 
     fn read_text(&self, path: &Path) -> Result<String, Fault> {
@@ -43,7 +44,7 @@ impl Origin for Beside {
     }
 
     fn find_program(&self, program: &str) -> Result<String, Fault> {
-        let path = Some(self.dir.join(program)).filter(|path| path.exists()).unwrap_or_else(|| program.into());
+        let path = Some(self.dir().join(program)).filter(|path| path.exists()).unwrap_or_else(|| program.into());
         Ok(std::path::absolute(path).context(|| format!("find {program}"))?.to_string_lossy().into())
     }
 

@@ -108,7 +108,7 @@ fn calls<'a>(text: &'a str, function: &'a str) -> impl Iterator<Item = (&'a str,
     })
 }
 
-/// The attributes that a template reads from `service("a")[0]`, and from the variable of a loop over `service("a")`.
+/// The attributes that a template reads from `service("a")`: by an index, a filter, or the variable of a loop.
 fn instance_attributes(text: &str) -> BTreeSet<&str> {
     let mut found = BTreeSet::new();
     // The variables of the open loops, each with whether it is an instance.
@@ -122,11 +122,30 @@ fn instance_attributes(text: &str) -> BTreeSet<&str> {
         }
         let is_instance = |variable| loops.iter().rfind(|it| it.0 == variable).is_some_and(|it| it.1);
         for at in (0..tokens.len()).filter(|at| tokens[..*at].last() != Some(&".")) {
+            if let ["service", "(", _, ")", ref filters @ ..] = tokens[at..] {
+                found.extend(filtered_attributes(filters));
+            }
             found.extend(match tokens[at..] {
                 ["service", "(", _, ")", "[", _, "]", ".", attribute, ..] => Some(attribute),
                 [variable, ".", attribute, ..] if is_instance(variable) => Some(attribute),
                 _ => None,
             });
+        }
+    }
+    found
+}
+
+/// The attributes that a chain of filters names, up to the first filter that changes the items.
+fn filtered_attributes<'a>(chain: &[&'a str]) -> Vec<&'a str> {
+    let ["|", chain @ ..] = chain else { return Vec::new() };
+    let mut found = Vec::new();
+    for filter in chain.split(|token| *token == "|") {
+        if let ["selectattr" | "rejectattr" | "groupby", "(", path, ..] | [_, "(", "attribute", "=", path, ..] = filter
+        {
+            found.extend(path.strip_prefix(['"', '\'']).and_then(|path| path.split(['"', '\'', '.']).next()));
+        }
+        if !matches!(filter, ["selectattr" | "rejectattr" | "sort" | "unique" | "reverse" | "list", ..]) {
+            break;
         }
     }
     found
@@ -177,5 +196,8 @@ mod tests {
             {% for it in others %}{{ it.shadowed }}{% endfor %} {{ env.it.other ~ it.hots }} {% endfor %} {{ it.after }}
             {% for it in service('web') | map(attribute='ports') %}{{ it.admin }}{% endfor %} {{ → ' }}";
         assert_eq!(Vec::from_iter(instance_attributes(text)), ["adress", "hots", "ports"]);
+        let text =
+            "{{ service('a') | selectattr('b') | sort(attribute=c) | map(attribute='d.e') | map(attribute='f') }}";
+        assert_eq!(Vec::from_iter(instance_attributes(text)), ["b", "d"]);
     }
 }
