@@ -144,6 +144,13 @@ fn a_damaged_state_that_the_log_cannot_replace_is_named_and_left_as_it_is() {
 }
 
 #[test]
+fn a_salvage_says_that_a_directory_is_not_a_servers() {
+    let dir = tempfile::tempdir().unwrap();
+    let said = exits(Some(1), dir.path(), "snapshot salvage --data-dir . out");
+    assert!(said.contains("neither a log nor a state file") && !said.contains("--state-only"), "{said}");
+}
+
+#[test]
 fn a_damaged_job_is_named_and_deleted_while_all_else_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

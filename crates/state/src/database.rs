@@ -17,7 +17,8 @@ use crate::format;
 /// The name prefix of state files.
 pub(crate) const STATE_PREFIX: &str = "state-";
 
-const REMEDY: &str = "Remove this member, run `cairn reset`, and join again; without other members, restore a backup";
+const REMEDY: &str = "If the others have a quorum, remove this member, run `cairn reset`, and join again; \
+    otherwise salvage another member, or restore a backup";
 
 pub(crate) const HEAD: TableDefinition<'static, (), &[u8]> = TableDefinition::new("head");
 

@@ -70,9 +70,7 @@ impl Salvage {
         let mut copy = DataDir::open(scratch.path())?;
         copy.copy_member(&self.data_dir).context(what)?;
         let copy: Arc<dyn Disk> = Arc::new(copy);
-        let mut member = self.open(&copy).context(what).inspect_err(|_| {
-            tell!("this directory is unchanged; if no member can start, salvage another before you reset any");
-        })?;
+        let mut member = self.open(&copy).context(what)?;
         let describe =
             |skip: &Position| member.describe(*skip).map_err(|why| Failure::usage(format!("--skip {skip}: {why}")));
         for command in self.skip.iter().map(describe).collect::<Result<Vec<_>, _>>()?.concat() {

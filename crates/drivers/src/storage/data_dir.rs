@@ -77,13 +77,18 @@ impl DataDir {
             return Err(io::Error::other("a node is using it; stop that node, or run `cairn snapshot save`"));
         }
         self.label = format!("the copy of {}", from.display());
+        let mut is_empty = true;
         for entry in fs::read_dir(from)? {
             let name = entry?.file_name().into_string().unwrap_or_default();
             if [LOG_FILE, NOTE].contains(&&*name) || name.starts_with("state-") {
                 let (source, copy) = (from.join(&name), self.path(&name));
                 io::copy(&mut File::open(&source).map_err(at(&source))?, &mut writable().open(&copy)?)
                     .map_err(at(&copy))?;
+                is_empty = false;
             }
+        }
+        if is_empty {
+            return Err(io::Error::other("it has neither a log nor a state file; name a server's data directory"));
         }
         Ok(())
     }
