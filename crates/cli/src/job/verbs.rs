@@ -50,7 +50,7 @@ pub(super) async fn revert(
     let is_service = current.service.is_some() && spec.service.is_some();
     let is_in_apply = is_service && !client.is_before(format::RELEASES).await?;
     if wanted != job.version {
-        tell!("putting version {wanted} of job {name} again");
+        tell!("reverting job {name} to version {wanted}");
         tell_consequences(&current, &spec, !is_in_apply || migrates);
     } else if version.is_none() {
         tell!("job {name} was rolled back already; for another version use --version");
