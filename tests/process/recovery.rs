@@ -127,6 +127,7 @@ fn a_damaged_state_that_the_log_cannot_replace_is_named_and_left_as_it_is() {
     for _ in 0..60 {
         assert!(node.kv(&["put", "kept", "yes"]).status.success());
     }
+    until("the log is compacted", || node.status()["first_index"].as_u64().is_some_and(|first| first > 1));
     node.signal("-TERM");
     node.child.wait().unwrap();
     let state = dir.join("n1/state-0.redb");
