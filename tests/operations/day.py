@@ -3,14 +3,11 @@
 import random
 import sys
 import time
-from statistics import median
 
 import troubles
 from cluster import LINGERING, open_shop
+from growth import SLACK, levels_off
 from lab import SERVERS, WORKERS, cairn, say, sh, until
-
-# What may be added to one and a half times the earlier use: MiB, or open files.
-SLACK = {"memory": 32, "files": 10, "disk": 64}
 
 
 def order(rng, seconds):
@@ -22,13 +19,12 @@ def order(rng, seconds):
 
 
 def check_level(samples):
-    """Compares the last third of the day with the second, by the node of each role that uses most."""
-    third = len(samples) // 3
+    """Checks that no resource keeps growing, by the node of each role that uses most."""
     for hosts in (SERVERS, WORKERS):
         for what, slack in SLACK.items():
             peaks = [max(sample[host][what] for host in hosts) for sample in samples]
             say(f"{what} of {' '.join(hosts)}: {peaks}")
-            assert median(peaks[-third:]) <= 1.5 * median(peaks[third:-third]) + slack, f"{what} does not level off"
+            assert levels_off(peaks, slack), f"{what} does not level off"
 
 
 seed, minutes = map(int, sys.argv[1:])
