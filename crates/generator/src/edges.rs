@@ -12,6 +12,11 @@ const NUMBERS: [u64; 8] = [0, 1, 1 << 31, u32::MAX as u64, u64::MAX / 2, u64::MA
 /// Lists are not repeated beyond this size, which only costs time.
 const REPEATED_BYTES_MAX: usize = 64 * 1024;
 
+/// Gives a command an extreme value. The result is not validated. A few hundred bytes of `choices` are enough.
+pub fn distort_command(choices: &[u8], kind: Kind) -> Kind {
+    distort(&Draw::new(choices), kind)
+}
+
 pub(crate) fn distort(draw: &Draw<'_>, kind: Kind) -> Kind {
     let mut command = DynamicMessage::new(descriptors().get_message_by_name("cairn.v1.Command").unwrap());
     command.transcode_from(&Command { kind: Some(kind), ..default() }).unwrap();

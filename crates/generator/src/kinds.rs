@@ -3,8 +3,9 @@
 use cairn_model::proto::etcdserverpb as etcd;
 use cairn_model::proto::v1::{self, command::Kind};
 use cairn_state::format::NEWEST;
+use cairn_state::table::View;
 
-use crate::draw::{Source, default};
+use crate::draw::{Draw, Source, default};
 use crate::{runs, store, work};
 
 /// A group of commands. A case that keeps to few of them gets deeper.
@@ -97,6 +98,11 @@ kinds! { |it|
     ChangeDeployment (Runs, 3) => runs::deployment(it),
     Invoke (Runs, 4) => runs::invoke(it),
     SignalInvocation (Runs, 1) => runs::signal(it),
+}
+
+/// Makes one command that suits a state. It is not validated. A few hundred bytes of `choices` are enough.
+pub fn draw_command(choices: &[u8], head: &v1::Head, rows: &View, area: Area) -> Kind {
+    generate(&Source { draw: &Draw::new(choices), head, rows }, area)
 }
 
 pub(crate) fn generate(source: &Source<'_, '_>, area: Area) -> Kind {

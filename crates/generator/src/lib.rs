@@ -12,6 +12,8 @@
 //! | `edges` | replacing one field of a command by an extreme value |
 //! | `draw` | choices |
 //!
+//! `examples/record` records the logs that pin a released format.
+//!
 //! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
 
 #![allow(clippy::unwrap_used)] // a panic is a finding
@@ -24,5 +26,6 @@ mod store;
 mod work;
 mod world;
 
-pub use self::kinds::{Area, KINDS};
-pub use self::world::World;
+pub use self::edges::distort_command;
+pub use self::kinds::{Area, KINDS, draw_command};
+pub use self::world::{World, needed_format};

@@ -208,8 +208,9 @@ impl<'a> World<'a> {
     }
 }
 
-/// The leader also holds back records whose own commands need a later format.
-fn needed_format(kind: &Kind) -> u32 {
+/// The first format in which a leader proposes this command. It also holds back records whose own commands need a later
+/// format.
+pub fn needed_format(kind: &Kind) -> u32 {
     let Kind::RecordRuns(request) = kind else { return traits(kind).format };
     let inner = request.records.iter().filter_map(|record| match &record.kind {
         Some(v1::run_record::Kind::Change(command)) => Command::decode(command.clone()).ok()?.kind,
