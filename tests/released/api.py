@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Writes a crate that uses every public item of a release, and depends on this tree.
+"""Writes a crate that uses every promised item of a release, and depends on this tree.
 
-Usage: api.py RUSTDOC_JSON DIRECTORY
+Usage: api.py DIRECTORY_OF_RUSTDOC_JSON DIRECTORY
 
 It imports each path, calls each function with its released signature, reads each field, matches each enum, implements
 each trait, and requires each trait implementation. cargo-semver-checks cannot do this: it reads the JSON of one crate,
@@ -13,10 +13,12 @@ import re
 import shutil
 import sys
 import tomllib
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
 from syntax import Json, Syntax, Unnameable, variant
+from workspace import Workspace
 
 ROOT = Path(__file__).resolve().parents[2]
 # Generated messages grow by protobuf's rules, and the state gains tables. A removal still fails the check.
@@ -27,11 +29,12 @@ UNSTABLE_TRAITS = {"Freeze", "StructuralPartialEq", "TrivialClone", "UnsafeUnpin
 class Program:
     """The uses of one release."""
 
-    def __init__(self, crate: Json) -> None:
-        self.items: dict[int, Json] = {item["id"]: item for item in crate["index"].values()}
-        self.paths = sorted(self.exported(crate["root"], "cairn"), key=lambda it: (it[0].count("::"), it[0]))
+    def __init__(self, release: Workspace) -> None:
+        self.items = release.items
+        paths = [path for name, root in release.roots.items() for path in self.exported(root, name)]
+        self.paths = sorted(paths, key=lambda it: (it[0].count("::"), it[0]))
         self.names = {id: path for path, id in reversed(self.paths) if id in self.items}
-        self.syntax = Syntax(self.names, crate["paths"])
+        self.syntax = Syntax(self.names, release.summaries)
         self.lines = ["#![allow(warnings, let_underscore_lock)]", *(f"use {path} as _;" for path, _ in self.paths)]
         self.skipped: list[str] = []
 
@@ -92,7 +95,7 @@ class Program:
             arms = [self.arm(item, path)]
         else:
             arms = [self.arm(self.items[id], f"{path}::{self.items[id]['name']}") for id in inner["variants"]]
-            arms += ["_ => {}"] * self.may_grow(item, path)
+            arms += ["_ => {}"] * (inner["has_stripped_variants"] or self.may_grow(item, path))
         self.add([inner["generics"]], f"it: &{self.syntax.own}", f"match *it {{ {' '.join(arms)} }}")
 
     def arm(self, item: Json, path: str) -> str:
@@ -161,24 +164,27 @@ class Program:
         return f"fn {name}<{parameters}>({arguments}) -> {result} where {where} {{ {body} }}"
 
 
-def manifest() -> str:
+def manifest(package: str) -> str:
     """The crate has the workspace's dependencies, whose types appear in signatures."""
-    lines = ["[workspace]", "[package]", 'name = "uses"', 'edition = "2024"', "[dependencies]"]
+    lines = ["[workspace]", "[package]", f'name = "{package}"', 'edition = "2024"', "[dependencies]"]
     lines.append(f'cairn = {{ path = {json.dumps(str(ROOT))}, features = ["sim"] }}')
     for name, entry in tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["dependencies"].items():
         if version := entry if isinstance(entry, str) else entry.get("version"):
             lines.append(f'{name} = {{ version = "{version}", default-features = false }}')
-    lines.append(f'cairn-dev = {{ path = {json.dumps(str(ROOT / "crates/dev"))} }}')
+    for name in ("dev", "sdk"):
+        lines.append(f'cairn-{name} = {{ path = {json.dumps(str(ROOT / "crates" / name))} }}')
     return "\n".join(lines) + "\n"
 
 
 def main(description: Path, directory: Path) -> None:
-    program = Program(json.loads(description.read_text()))
+    program = Program(Workspace(description))
     for id, path in program.names.items():
         program.use(program.items[id], path, [])
     (directory / "src").mkdir(parents=True, exist_ok=True)
     (directory / "src/lib.rs").write_text("\n".join(program.lines) + "\n")
-    (directory / "Cargo.toml").write_text(manifest())
+    # Releases share a target directory. Under one name, Cargo would take the second crate for already checked.
+    package = f"uses-{zlib.crc32(bytes(directory)):08x}"
+    (directory / "Cargo.toml").write_text(manifest(package))
     shutil.copy(ROOT / "Cargo.lock", directory)
     print(f"{len(program.paths)} paths, {len(program.lines) - len(program.paths) - 1} other uses")
     print("left out, because they need a type that has no public path:", *program.skipped, sep="\n  ")

@@ -110,7 +110,7 @@ class Syntax:
 
     def foreign(self, path: Json) -> str:
         summary = self.summaries.get(str(path["id"]))
-        if not summary or summary["crate_id"] == 0:
+        if not summary:
             raise Unnameable(path["path"])
         defined = "::".join(summary["path"])
         return next(found.expand(public) for rule, public in FOREIGN if (found := re.fullmatch(rule, defined)))
