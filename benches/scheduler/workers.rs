@@ -82,7 +82,7 @@ impl Worker {
             address: format!("127.1.{}.{}:1", number / 250, number % 250 + 1),
             role: v1::MemberRole::Worker.into(),
             standby: false,
-            format: cairn::state::format::NEWEST,
+            format: cairn_state::format::NEWEST,
             executors: Vec::new(),
         };
         for turn in 0..3_000 {
@@ -186,7 +186,7 @@ impl Worker {
             capacity: Some(Resources { cpu_milli: 4_000, memory_bytes: 16 << 30, disk_bytes: 100 << 30 }),
             features: vec!["linux".into(), format!("zone=z{}", self.number % 3)],
             life: 1,
-            understands: cairn::worker::UNDERSTANDS,
+            understands: cairn_worker::UNDERSTANDS,
             ..v1::RegisterWorker::default()
         };
         for number in 1.. {

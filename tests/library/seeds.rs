@@ -6,11 +6,11 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use cairn::sim::bugs::{mutant, scenario};
-use cairn::sim::host::world::Seed;
-use cairn::sim::plan::Plan;
-use cairn::sim::run::shrink::{Case, shrink};
-use cairn::sim::run::{Mode, Report, Verdict, run_seed};
+use cairn_sim::bugs::{mutant, scenario};
+use cairn_sim::host::world::Seed;
+use cairn_sim::plan::Plan;
+use cairn_sim::run::shrink::{Case, shrink};
+use cairn_sim::run::{Mode, Report, Verdict, run_seed};
 
 /// The seeds that CI runs.
 const SEEDS: std::ops::Range<u64> = 0..40;

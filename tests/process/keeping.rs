@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 
-use cairn::state::format::NEWEST;
+use cairn_state::format::NEWEST;
 use serde_json::Value;
 
 use super::fails;

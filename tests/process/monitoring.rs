@@ -150,7 +150,7 @@ fn a_trace_leads_from_the_client_through_its_call_to_the_task() {
         command.env("CAIRN_ENDPOINTS", &member.address).env("CAIRN_TOKEN_FILE", &token);
         command.env("TRACEPARENT", format!("00-{trace}-{client}-01")).args(args).output().unwrap()
     };
-    let newest = format!("format {}", cairn::state::format::NEWEST);
+    let newest = format!("format {}", cairn_state::format::NEWEST);
     until("the newest format", || text(&traced(&["cluster", "status"]).stdout).contains(&newest));
     let given = text(&traced(&["run", "--name", "traced", "--", "sh", "-c", "echo $TRACEPARENT; exit 3"]).stdout);
     let task = collector.span(given.split('-').nth(2).unwrap());

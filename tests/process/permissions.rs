@@ -7,9 +7,9 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use cairn::api::gateway::{Dynamic, Method, of_json, to_json};
 use cairn::io::Channel;
 use cairn::proto::descriptors;
+use cairn_node::api::gateway::{Dynamic, Method, of_json, to_json};
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Value, json};
 

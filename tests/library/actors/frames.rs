@@ -2,7 +2,7 @@
 
 use cairn::proto::v1::caller_frame::{Kind, Letter, Open, Watch};
 use cairn::proto::v1::{ActorTicket, CallerFrame, CallerFrames};
-use cairn::sim::host::timer::timeout;
+use cairn_sim::host::timer::timeout;
 use futures_util::{StreamExt as _, stream};
 
 use super::*;

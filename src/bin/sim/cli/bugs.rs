@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use cairn::sim::bugs::mutant::{self, Effort, Mutant};
-use cairn::sim::bugs::scenario::{self, Scenario};
-use cairn::sim::host::world::Seed;
-use cairn::sim::model;
-use cairn::sim::run::Mode;
-use cairn::sim::run::shrink::Case;
+use cairn_sim::bugs::mutant::{self, Effort, Mutant};
+use cairn_sim::bugs::scenario::{self, Scenario};
+use cairn_sim::host::world::Seed;
+use cairn_sim::model;
+use cairn_sim::run::Mode;
+use cairn_sim::run::shrink::Case;
 
 use super::{child, usage, write_json};
 

@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use cairn::sim::plan::Plan;
-use cairn::sim::record::trace::Stop;
-use cairn::sim::record::{diagram, export};
-use cairn::sim::run::Mode;
-use cairn::sim::run::shrink::{Case, failure, shrink};
+use cairn_sim::plan::Plan;
+use cairn_sim::record::trace::Stop;
+use cairn_sim::record::{diagram, export};
+use cairn_sim::run::Mode;
+use cairn_sim::run::shrink::{Case, failure, shrink};
 
 use super::{Files, child, usage, write, write_json};
 

@@ -10,12 +10,12 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use cairn::sim::host::world::Seed;
-use cairn::sim::plan::Plan;
-use cairn::sim::plan::fault::Class;
-use cairn::sim::record::cost::used;
-use cairn::sim::run::shrink::{Case, symptom};
-use cairn::sim::run::{Mode, Report, Verdict, run_plan};
+use cairn_sim::host::world::Seed;
+use cairn_sim::plan::Plan;
+use cairn_sim::plan::fault::Class;
+use cairn_sim::record::cost::used;
+use cairn_sim::run::shrink::{Case, symptom};
+use cairn_sim::run::{Mode, Report, Verdict, run_plan};
 use nix::sys::resource::UsageWho;
 use serde::{Deserialize, Serialize};
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cairn::sim::bugs::mutant::{self, Mutant};
+use cairn_sim::bugs::mutant::{self, Mutant};
 
 /// What Cargo needs to load the workspace and build the simulator.
 const PARTS: [&str; 8] = ["Cargo.toml", "Cargo.lock", "build.rs", "crates", "proto", "src", "sim", "ui"];

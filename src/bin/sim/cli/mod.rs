@@ -13,10 +13,10 @@ mod sweep;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use cairn::sim::bugs::mutant::{self, Effort};
-use cairn::sim::oracle::determinism;
-use cairn::sim::plan::aim;
-use cairn::sim::run::Mode;
+use cairn_sim::bugs::mutant::{self, Effort};
+use cairn_sim::oracle::determinism;
+use cairn_sim::plan::aim;
+use cairn_sim::run::Mode;
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, Subcommand};
 

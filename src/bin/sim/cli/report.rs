@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn::sim::host::world::Seed;
-use cairn::sim::plan::Plan;
-use cairn::sim::record::cost::{Costs, used};
-use cairn::sim::run::{Mode, Report, run_plan};
+use cairn_sim::host::world::Seed;
+use cairn_sim::plan::Plan;
+use cairn_sim::record::cost::{Costs, used};
+use cairn_sim::run::{Mode, Report, run_plan};
 use nix::sys::resource::UsageWho;
 use serde::Serialize;
 

@@ -6,8 +6,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use cairn::sim::record::mark::MARKS;
-use cairn::sim::run::Mode;
+use cairn_sim::record::mark::MARKS;
+use cairn_sim::run::Mode;
 use serde::Serialize;
 
 use super::child::{self, Done, Job, Pool};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use cairn::client::Client;
 use cairn::io::{Rng, RngStream};
-use cairn::sim::plan::fault::Place;
-use cairn::sim::run::Verdict;
+use cairn_sim::plan::fault::Place;
+use cairn_sim::run::Verdict;
 use futures_util::future::{join_all, try_join_all};
 use nix::sys::signal::Signal;
 use tokio::time::{Instant, sleep, sleep_until};

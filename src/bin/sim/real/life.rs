@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use cairn::client::Client;
 use cairn::io::{Io, Rng};
 use cairn::proto::v1::{MemberRole, MemberStatus, StatusReply};
-use cairn::sim::cluster::CLIENT_TIMEOUT;
-use cairn::sim::oracle::recovery::RECOVERY_MAX;
-use cairn::sim::oracle::{exactly_once, outcomes};
-use cairn::sim::record::history::Seen;
-use cairn::sim::run::Verdict;
-use cairn::state::{format, task};
+use cairn_sim::cluster::CLIENT_TIMEOUT;
+use cairn_sim::oracle::recovery::RECOVERY_MAX;
+use cairn_sim::oracle::{exactly_once, outcomes};
+use cairn_sim::record::history::Seen;
+use cairn_sim::run::Verdict;
+use cairn_state::{format, task};
 use futures_util::future::{join_all, select_all};
 
 use super::attack::{Attacker, Notes};

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use cairn::sim::plan::fault::Place;
+use cairn_sim::plan::fault::Place;
 use tokio::sync::Notify;
 
 use super::plan::{How, NODES};

@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use cairn::sim::plan::fault::Place;
-use cairn::state::format;
+use cairn_sim::plan::fault::Place;
+use cairn_state::format;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 

@@ -20,8 +20,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn::sim::host::world::Seed;
-use cairn::sim::run::Verdict;
+use cairn_sim::host::world::Seed;
+use cairn_sim::run::Verdict;
 
 use self::life::Run;
 use self::plan::{NODES, Plan, SECONDS_MAX, SECONDS_MIN};

@@ -9,8 +9,8 @@ use std::fmt;
 use std::time::Duration;
 
 use cairn::io::{Rng, RngStream};
-use cairn::sim::load::keys::KeyLoad;
-use cairn::sim::plan::fault::Place;
+use cairn_sim::load::keys::KeyLoad;
+use cairn_sim::plan::fault::Place;
 
 /// The number of members that keep the state. They have the first places.
 pub const MEMBERS: usize = 3;
@@ -265,7 +265,7 @@ impl fmt::Display for Plan {
 
 #[cfg(test)]
 mod tests {
-    use cairn::sim::host::world::Seed;
+    use cairn_sim::host::world::Seed;
 
     use super::*;
 

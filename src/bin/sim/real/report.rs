@@ -4,9 +4,9 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-use cairn::sim::record::export;
-use cairn::sim::record::history::Record;
-use cairn::sim::run::Verdict;
+use cairn_sim::record::export;
+use cairn_sim::record::history::Record;
+use cairn_sim::run::Verdict;
 use serde::{Serialize, Serializer};
 
 /// The results of a run.

@@ -10,15 +10,15 @@ use cairn::client::Client;
 use cairn::ids::{Address, Index, NodeId, Term};
 use cairn::io::Io;
 use cairn::proto::v1::StatusReply;
-use cairn::sim::load::Loads;
-use cairn::sim::oracle::digest::Digests;
-use cairn::sim::oracle::election::Elections;
-use cairn::sim::oracle::{Evidence, Oracles, Violations};
-use cairn::sim::plan::Plan;
-use cairn::sim::plan::fault::Place;
-use cairn::sim::record::history::Record;
-use cairn::state::format;
 use cairn::time::ClusterTime;
+use cairn_sim::load::Loads;
+use cairn_sim::oracle::digest::Digests;
+use cairn_sim::oracle::election::Elections;
+use cairn_sim::oracle::{Evidence, Oracles, Violations};
+use cairn_sim::plan::Plan;
+use cairn_sim::plan::fault::Place;
+use cairn_sim::record::history::Record;
+use cairn_state::format;
 use futures_util::future::{join_all, select_all};
 
 /// The timeout of a status request, after which the member counts as unresponsive.
