@@ -106,9 +106,19 @@ pub mod workflow;
 
 #[doc(inline)]
 pub use cairn_model::{error, ids, io, limits, proto, time};
-#[cfg(feature = "sim")]
-pub use cairn_sim as sim;
 
 pub use self::os::open;
+#[cfg(feature = "sim")]
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::released::*;
+pub use self::released::sim;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use self::released::{
+    control::{controller, scheduler},
+    metrics,
+    model::{batcher, entry, lane, mark},
+    node::api,
+    raft,
+    sdk::host,
+    server::{forward, invoker, pool, questions, server, shared, threads},
+    state, worker,
+};

@@ -24,10 +24,11 @@
 //! # }
 //! ```
 
-#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use cairn_node::state_machine as machine;
 #[doc(inline)]
 pub use cairn_node::{
     Flow, History, Identity, Membership, Node, NodeBuilder, Offer, Origin, Retention, Role, Status, WorkerConfig,
     restore,
 };
+
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use crate::released::node::machine;

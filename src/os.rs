@@ -11,7 +11,7 @@ use std::sync::Arc;
 pub use cairn_cli::start_logging;
 use cairn_drivers::storage::data_dir;
 #[doc(inline)]
-pub use cairn_drivers::{DataDir, FirecrackerConfig, Shims, shim, shims, time_syncs};
+pub use cairn_drivers::{DataDir, FirecrackerConfig, Shims, shims, time_syncs};
 use cairn_model::error::{Context, Fault};
 use cairn_model::io::Io;
 use cairn_node::{Node, NodeBuilder, Origin};
@@ -21,8 +21,12 @@ pub use cairn_sys::{
     read_text, runtime, stop_signal, wall_ms, write_new,
 };
 
+pub use crate::released::drivers::shim;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use crate::released::in_os::*;
+pub use crate::released::{
+    drivers::file,
+    sys::{child, console, stderr, stdout},
+};
 
 /// The I/O of a node whose data directory is `dir`, which is created if needed. Call it within a tokio runtime.
 ///

@@ -6,6 +6,7 @@
 mod actors;
 #[cfg(feature = "sim")]
 mod cluster;
+mod exports;
 #[cfg(feature = "sim")]
 mod seeds;
 mod tidy;

@@ -1,0 +1,10 @@
+//! The released items of `cairn-drivers`.
+
+pub mod file {
+    pub use cairn_drivers::storage::user_files::{NewFile, digest, open, pieces};
+}
+
+/// The shim: the process that supervises one attempt of a task, and outlives its node.
+pub mod shim {
+    pub use cairn_drivers::shim::{become_program, run};
+}
