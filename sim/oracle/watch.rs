@@ -16,6 +16,7 @@ use super::auto_compaction::AutoCompaction;
 use super::logs::{Logs, LogsOfMembers};
 use super::membership::Membership;
 use super::promise::Promised;
+use super::timers::ClockSwitches;
 use super::{Applied, Oracles, Violations, disks};
 use crate::host::world::Host;
 use crate::record::cost;
@@ -160,6 +161,7 @@ impl Watch {
             let disks = &mut LogsOfMembers { logs, sender: Some(host) };
             oracles.each_mut().for_each(|oracle| oracle.on_message(&message, disks, &self.violations));
             logs.heard(NodeId(message.from), host);
+            oracles.get_mut::<ClockSwitches>().note_clock(NodeId(message.from), &host.clock);
         }
         Ok(())
     }
