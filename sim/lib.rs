@@ -35,6 +35,7 @@ pub mod model;
 pub mod oracle;
 pub mod plan;
 pub mod record;
+pub mod released;
 pub mod run;
 
 #[cfg(not(madsim))]

@@ -10,7 +10,7 @@ use cairn_sdk::client::{Client, ClientError};
 
 use super::Violations;
 use super::timers::{NOT_EARLY, Timers};
-use crate::load::objects::script::{Further, JAR, KEYS, LOG, OBJECTS, Op, Script, Target};
+use crate::load::objects::script::{JAR, KEYS, LOG, OBJECTS, Op, Script, Target};
 
 const ONCE: &str = "a call runs exactly once";
 const ALONE: &str = "one exclusive call at a time";
@@ -58,7 +58,7 @@ impl Ledger {
     }
 
     /// An attempt of a script has begun in a run, which its invocation id names or ends with.
-    pub fn began(&self, script: &Script, run: &str, seed: Option<u64>) {
+    pub(crate) fn note_attempt(&self, script: &Script, run: &str, seed: Option<u64>) {
         self.check_timer(&format!("the delay of {}", script.id));
         let inner = &mut *self.lock();
         let (_, first) = inner.begun.entry(script.id).or_insert_with(|| (script.clone(), run.into()));
@@ -73,10 +73,11 @@ impl Ledger {
     }
 
     /// A handler is about to perform an operation.
-    pub fn asks(&self, id: i64, at: usize, op: &Op) {
+    pub(crate) fn asks(&self, id: i64, at: usize, op: &Op) {
         match op {
-            _ if let Some(Further::Timeouts(span_ms)) = op.further() => self.asks(id, at, &Op::Sleep(span_ms)),
-            Op::Sleep(span_ms) | Op::Race(span_ms) => self.lock().timers.begin(format!("sleep {at} of {id}"), *span_ms),
+            Op::Sleep(span_ms) | Op::Race(span_ms) | Op::Timeouts(span_ms) => {
+                self.lock().timers.begin(format!("sleep {at} of {id}"), *span_ms)
+            }
             Op::Send(callee, span_ms) => self.lock().timers.begin(format!("the delay of {}", callee.id), *span_ms),
             _ => {}
         }
@@ -87,7 +88,7 @@ impl Ledger {
     }
 
     /// An operation has given a value, or the code of a failure.
-    pub fn got(&self, script: &Script, at: usize, result: Result<String, u32>) {
+    pub(crate) fn note_result(&self, script: &Script, at: usize, result: Result<String, u32>) {
         self.check_timer(&format!("sleep {at} of {}", script.id));
         let expected = match &script.ops[at] {
             Op::Call(callee) if callee.blocks() => None,
@@ -96,7 +97,7 @@ impl Ledger {
             | Op::Promise(Script { id, .. })
             | Op::Awakeable(id) => Some(Ok(id.to_string())),
             Op::Cycle(_) => Some(Err(508)),
-            op if let Some(Further::Error(bytes)) = op.further() => Some(Ok(bytes.to_string())),
+            Op::Error(bytes) => Some(Ok(bytes.to_string())),
             Op::FailingStep => result.is_ok().then_some(Err(500)),
             _ => result.is_err().then(|| Ok(String::new())),
         };
@@ -116,14 +117,14 @@ impl Ledger {
     }
 
     /// A client has got a script's result.
-    pub fn answered(&self, script: &Script, result: &str) {
+    pub(crate) fn note_answer(&self, script: &Script, result: &str) {
         if result != script.id.to_string() {
             self.violations.add(RESULT, format!("the ingress has answered {result} to {script:?}"));
         }
     }
 
     /// A client was told that a script is accepted, which it has sent after it was told so of the one with the id `after`.
-    pub fn accepted(&self, script: &Script, after: i64) {
+    pub(crate) fn note_accepted(&self, script: &Script, after: i64) {
         self.lock().accepted.insert(script.id, (script.clone(), after));
     }
 
@@ -205,11 +206,7 @@ impl Inner {
                     }
                     Op::Send(callee, _) => due.push(callee),
                     // A Rust handler withdraws a call that has had to wait.
-                    _ if let Some(Further::Abandon(callee)) = op.further()
-                        && callee.names().0 != JAR =>
-                    {
-                        abandoned.push(callee)
-                    }
+                    Op::Abandon(callee) if callee.names().0 != JAR => abandoned.push(callee),
                     Op::Cycle(callee) if self.begun.contains_key(&callee.id) => {
                         violations.add(ONCE, format!("{callee:?} has failed, and has run"));
                     }

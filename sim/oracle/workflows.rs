@@ -179,12 +179,12 @@ impl Life {
         }
     }
 
-    pub fn begin_op(&self, run: &str, op: &Op) {
+    pub(crate) fn begin_operation(&self, run: &str, op: &Op) {
         tracing::debug!(run, ?op, "an operation begins");
         self.ledger.seen().under_way.get_mut(run).into_iter().for_each(|latest| *latest = Some(op.clone()));
     }
 
-    pub fn end_op(&self, run: &str, number: usize, op: &Op, came: &Came) {
+    pub(crate) fn end_operation(&self, run: &str, number: usize, op: &Op, came: &Came) {
         let mut seen = self.ledger.seen();
         let (_, first) = seen.came.entry((run.into(), number)).or_insert_with(|| (op.clone(), came.clone()));
         if first != came {
@@ -233,7 +233,7 @@ impl Life {
 
 /// What is known of a top run that was started.
 #[derive(Clone, Debug, Default)]
-pub struct Started {
+pub(crate) struct Started {
     /// Its program.
     pub ops: Vec<Op>,
     /// The signals that it certainly got.
@@ -241,7 +241,7 @@ pub struct Started {
 }
 
 /// Whether a program kills its hosts.
-pub fn is_poison(ops: &[Op]) -> bool {
+pub(crate) fn is_poison(ops: &[Op]) -> bool {
     ops.iter().any(|op| matches!(op, Op::Poison))
 }
 
@@ -259,8 +259,7 @@ pub(super) async fn list(client: &Client, mut asked: ListRuns) -> Result<Vec<Run
 }
 
 /// Drives all runs to their end on a healed cluster, and checks their outcomes.
-#[allow(missing_docs)] // the load's records, as it leaves them
-pub struct Check<'a> {
+pub(crate) struct Check<'a> {
     pub client: Client,
     pub ledger: Arc<Ledger>,
     pub started: Vec<Started>,

@@ -95,8 +95,9 @@ pub mod load {
 
         pub mod script {
             pub use cairn_sim::load::objects::script::{
-                ATTEMPTS, BOX, FLOW, JAR, KEYS, LOG, Misdeed, OBJECTS, Op, PLAIN, Script, Target,
+                ATTEMPTS, BOX, FLOW, JAR, KEYS, LOG, Misdeed, OBJECTS, PLAIN, Target,
             };
+            pub use cairn_sim::released::objects::{Op, Script};
         }
     }
 
@@ -145,10 +146,12 @@ pub mod load {
     }
 
     pub mod workflows {
-        pub use cairn_sim::load::workflows::{HELPER, INTRUDER, NAME, VAULT, Workflows, start};
+        pub use cairn_sim::load::workflows::{HELPER, INTRUDER, NAME, VAULT, Workflows};
+        pub use cairn_sim::released::workflows::start;
 
         pub mod program {
-            pub use cairn_sim::load::workflows::program::{Came, Features, Input, Op, draw, may_come};
+            pub use cairn_sim::load::workflows::program::{Came, Features, Input};
+            pub use cairn_sim::released::workflows::{Op, draw, may_come};
         }
     }
 }
@@ -301,9 +304,8 @@ pub mod oracle {
     }
 
     pub mod workflows {
-        pub use cairn_sim::oracle::workflows::{
-            Check, Executing, HELPERS_MAX, Ledger, Life, SHARED_KEY, SUBMITTED_BY, Started, is_poison,
-        };
+        pub use cairn_sim::oracle::workflows::{Executing, HELPERS_MAX, Ledger, Life, SHARED_KEY, SUBMITTED_BY};
+        pub use cairn_sim::released::workflows::{Check, Started, is_poison};
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cairn_sdk::workflow::{Call, HandlerCall, Object, ObjectType, SharedObject, Stop};
 
-use super::script::{ATTEMPTS, Further, JAR, KEYS, LOG, Op, PATIENCE_MS, Script};
+use super::script::{ATTEMPTS, JAR, KEYS, LOG, Op, PATIENCE_MS, Script};
 use crate::oracle::objects::Ledger;
 
 pub(super) fn object(ledger: &Arc<Ledger>) -> ObjectType {
@@ -34,7 +34,7 @@ async fn log(object: &Object, number: i64, is_cancelled: &mut bool) -> Result<()
 
 async fn exclusive(object: Object, script: Script, ledger: Arc<Ledger>) -> Result<i64, Stop> {
     let (id, mut is_cancelled) = (script.id, false);
-    ledger.began(&script, object.id(), None);
+    ledger.note_attempt(&script, object.id(), None);
     log(&object, id, &mut is_cancelled).await?;
     let result = if is_cancelled { Err(Stop::Cancelled) } else { shared((*object).clone(), script, ledger).await };
     log(&object, -id, &mut is_cancelled).await?;
@@ -42,13 +42,13 @@ async fn exclusive(object: Object, script: Script, ledger: Arc<Ledger>) -> Resul
 }
 
 async fn shared(object: SharedObject, script: Script, ledger: Arc<Ledger>) -> Result<i64, Stop> {
-    ledger.began(&script, object.id(), None);
+    ledger.note_attempt(&script, object.id(), None);
     for (at, op) in script.ops.iter().enumerate() {
         let result = match perform(&object, (script.id, at), op, &ledger).await {
             Err(Stop::Failed(why)) => Err(if why.contains("call cycle") { 508 } else { 500 }),
             other => Ok(other?),
         };
-        ledger.got(&script, at, result);
+        ledger.note_result(&script, at, result);
     }
     Ok(script.id)
 }
@@ -70,7 +70,7 @@ async fn perform(object: &SharedObject, (id, at): (i64, usize), op: &Op, ledger:
         Op::Put => object.put(format!("{KEYS}{id}/{at}"), "").await.map(|revision| revision.to_string()),
         Op::Call(callee) | Op::Cycle(callee) => handler(callee).call(callee).await.map(number),
         Op::Send(callee, delay_ms) => handler(callee).delay(Duration::from_millis(*delay_ms)).send(callee).await,
-        _ if let Some(Further::Abandon(callee)) = &op.further() => tokio::select! {
+        Op::Abandon(callee) => tokio::select! {
             biased;
             result = handler(callee).call(callee) => result.map(number),
             slept = object.sleep(Duration::from_millis(PATIENCE_MS)) => slept.map(none),
@@ -85,7 +85,13 @@ async fn perform(object: &SharedObject, (id, at): (i64, usize), op: &Op, ledger:
             object.promise(&callee.id.to_string()).await.map(number)
         }
         Op::Resolve(name) => object.resolve_promise(&name.to_string(), name).await.map(none),
-        Op::Race(_) | Op::Awakeable(_) | Op::Complete(_) | Op::Misbehave(_) => {
+        Op::Race(_)
+        | Op::Awakeable(_)
+        | Op::Complete(_)
+        | Op::Misbehave(_)
+        | Op::Error(_)
+        | Op::Timeouts(_)
+        | Op::Suspends => {
             unreachable!("only deployments get {op:?}")
         }
     }

@@ -84,11 +84,11 @@ impl Caller {
                 Some((202, _)) => return true,
                 Some((409, _)) if script.target == Target::Flow => return true,
                 Some((200, result)) => {
-                    self.ledger.answered(script, &result.to_string());
+                    self.ledger.note_answer(script, &result.to_string());
                     return true;
                 }
                 None | Some((401 | 404 | 408 | 429 | 503 | 507, _)) => {}
-                Some((status, body)) => self.ledger.answered(script, &format!("{status} {body}")),
+                Some((status, body)) => self.ledger.note_answer(script, &format!("{status} {body}")),
             }
         }
         false
@@ -109,7 +109,7 @@ impl Caller {
             self.by_ingress(&script).await
         };
         if is_accepted {
-            self.ledger.accepted(&script, std::mem::replace(&mut self.last, script.id));
+            self.ledger.note_accepted(&script, std::mem::replace(&mut self.last, script.id));
         }
     }
 

@@ -11,7 +11,7 @@ pub const PLAIN: &str = "Plain";
 pub const FLOW: &str = "Flow";
 /// See [`BOX`].
 pub const JAR: &str = "Jar";
-/// The objects. An exclusive handler waits only for later ones, so the only cycles are those of [`Op::Cycle`].
+/// The objects. An exclusive handler waits only for later ones, so the only cycles are those of `Op::Cycle`.
 pub const OBJECTS: [(&str, &str); 4] = [(BOX, "a"), (JAR, "a"), (BOX, "b"), (JAR, "b")];
 /// The value of the state to which each exclusive call adds its id when it begins, and the negative when it ends.
 pub const LOG: &str = "log";
@@ -38,7 +38,7 @@ pub enum Target {
 
 /// One call. Its result is its id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Script {
+pub(crate) struct Script {
     /// No other script has it.
     pub id: i64,
     /// Who runs it.
@@ -49,7 +49,7 @@ pub struct Script {
 
 /// What a handler does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Op {
+pub(crate) enum Op {
     /// For so many milliseconds.
     Sleep(u64),
     /// Until it is cancelled.
@@ -68,6 +68,8 @@ pub enum Op {
     Twice(Script),
     /// Calls its own object, which must fail.
     Cycle(Script),
+    /// Calls its own object, and gives up after [`PATIENCE_MS`]. That is no cycle.
+    Abandon(Script),
     /// Sends this script, which completes a promise of the same object, and waits for that promise.
     Promise(Script),
     /// Completes the promise of this name.
@@ -80,31 +82,12 @@ pub enum Op {
     Complete(String),
     /// The first attempt that comes here misbehaves.
     Misbehave(Misdeed),
-}
-
-/// Further operations. [`Op`] is released and cannot grow, so each is an [`Op::Complete`] with JSON in place of an id.
-#[derive(Serialize, Deserialize)]
-pub(crate) enum Further {
-    /// Calls its own object, and gives up after [`PATIENCE_MS`]. That is no cycle.
-    Abandon(Script),
     /// A step that fails for good, with a text of so many bytes.
     Error(usize),
     /// Starts many sleeps that it never awaits, and then sleeps for so many milliseconds.
     Timeouts(u64),
     /// The first attempt that comes here suspends at its next wait, although its stream is open.
     Suspends,
-}
-
-impl Further {
-    fn op(&self) -> Op {
-        Op::Complete(serde_json::to_string(self).expect("an operation becomes JSON"))
-    }
-}
-
-impl Op {
-    pub(crate) fn further(&self) -> Option<Further> {
-        if let Self::Complete(json) = self { serde_json::from_str(json).ok() } else { None }
-    }
 }
 
 /// What a deployment does wrong.
@@ -185,16 +168,16 @@ impl Author {
             (1, _) if self.writes_keys => Op::Put,
             (2, _) => Op::FailingStep,
             (3 | 4, _) if is_deployed => return vec![Op::Race(span), Op::Step],
-            (5, _) if is_deployed && self.rng.chance(200) => Further::Suspends.op(),
+            (5, _) if is_deployed && self.rng.chance(200) => Op::Suspends,
             (5, _) if is_deployed => {
                 Op::Misbehave(*self.rng.pick(&[Misdeed::Throws, Misdeed::BreaksOff, Misdeed::Hangs, Misdeed::Babbles]))
             }
             (6, _) if is_deployed => Op::Awakeable(self.script(Target::Plain, Vec::new()).id),
             (7, _) if is_deployed && self.is_modern => {
-                return vec![Further::Error(*self.rng.pick(&[0, 10, 4_200])).op(), Op::Sleep(span)];
+                return vec![Op::Error(*self.rng.pick(&[0, 10, 4_200])), Op::Sleep(span)];
             }
-            (8, _) if is_deployed && self.rng.chance(200) => Further::Timeouts(span).op(),
-            (8, Target::Exclusive(_)) if self.is_modern => Further::Abandon(self.script(target, Vec::new())).op(),
+            (8, _) if is_deployed && self.rng.chance(200) => Op::Timeouts(span),
+            (8, Target::Exclusive(_)) if self.is_modern => Op::Abandon(self.script(target, Vec::new())),
             (9..=11, _) => Op::Call(self.draw(first, depth + 1)),
             // Only a delay above the allowed skew of clocks can be seen to end early.
             (12, _) if self.rng.chance(400) => Op::Send(self.draw(0, depth + 1), 5_000),

@@ -21,7 +21,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::body::Body;
 
 use super::drill::{self, Health};
-use super::script::{ATTEMPTS, BOX, FLOW, Further, KEYS, LOG, Misdeed, Op, PATIENCE_MS, PLAIN, Script, Target};
+use super::script::{ATTEMPTS, BOX, FLOW, KEYS, LOG, Misdeed, Op, PATIENCE_MS, PLAIN, Script, Target};
 use crate::host::timer::sleep;
 use crate::oracle::objects::Ledger;
 
@@ -220,7 +220,7 @@ impl Attempt {
             return Ok(self.vm.sys_end()?);
         }
         let script: Script = serde_json::from_slice(&input.input).expect("the input is a script");
-        self.program.ledger.began(&script, &input.invocation_id, Some(input.random_seed));
+        self.program.ledger.note_attempt(&script, &input.invocation_id, Some(input.random_seed));
         let is_exclusive = matches!(script.target, Target::Exclusive(_));
         let version = self.vm.sys_run(self.program.version.clone())?.handle;
         let mut is_cancelled = false;
@@ -230,7 +230,7 @@ impl Attempt {
         is_cancelled |= is_exclusive && self.log(script.id).await?;
         for (at, op) in script.ops.iter().enumerate() {
             match if is_cancelled { Err(Halt::Cancelled) } else { self.perform((script.id, at), op).await } {
-                Ok(result) => self.program.ledger.got(&script, at, result),
+                Ok(result) => self.program.ledger.note_result(&script, at, result),
                 Err(Halt::Cancelled) => is_cancelled = true,
                 Err(halt) => return Err(halt),
             }
@@ -272,7 +272,7 @@ impl Attempt {
                     .step("fails", RunExitResult::RetryableFailure { attempt_duration: Duration::ZERO, error })
                     .await;
             }
-            _ if let Some(Further::Error(bytes)) = &op.further() => {
+            Op::Error(bytes) => {
                 let failure = TerminalFailure { code: 418, message: "x".repeat(*bytes), metadata: Vec::new() };
                 let handle = self.vm.sys_run("error".into())?.handle;
                 return Ok(match self.result(handle, Some(RunExitResult::TerminalFailure(failure))).await? {
@@ -280,15 +280,15 @@ impl Attempt {
                     _ => Err(0),
                 });
             }
-            _ if let Some(Further::Timeouts(span_ms)) = &op.further() => {
+            Op::Timeouts(span_ms) => {
                 (0..80).try_for_each(|at| self.sleep(if at % 8 == 0 { 3_600_000 } else { span_ms / 2 }).map(drop))?;
                 self.sleep(*span_ms)?
             }
-            _ if let Some(Further::Abandon(callee)) = &op.further() => {
+            Op::Abandon(callee) => {
                 let handles = [self.call(target(callee.names(), None), callee.json())?, self.sleep(PATIENCE_MS)?];
                 handles[self.first(&handles, None).await?]
             }
-            _ if let Some(Further::Suspends) = op.further() => {
+            Op::Suspends => {
                 if ledger.is_first_pass(id, at) {
                     self.vm.notify_input_closed();
                 }

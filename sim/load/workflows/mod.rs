@@ -150,7 +150,7 @@ async fn add(client: &Client) -> Result<(), ClientError> {
 }
 
 /// Starts a program.
-pub fn start(ops: &[Op]) -> Change {
+pub(crate) fn start(ops: &[Op]) -> Change {
     let input = serde_json::to_vec(&Input { ops: ops.to_vec(), done: 0 }).expect("a program becomes JSON");
     Change::Start(StartRun { input: input.into() })
 }
@@ -233,7 +233,7 @@ impl Operator {
             true => vec![Op::Sleep(self.rng.range(0, 3_000)), Op::Poison],
             false if self.poisons > 0 && self.rng.chance(200) => vec![Op::Step(workflows::LONG_STEP_MS)],
             false if self.features.is_modern && self.rng.chance(50) => {
-                (0..4).flat_map(|_| [program::IMPATIENT, Op::Restart(false)]).collect()
+                (0..4).flat_map(|_| [Op::AbandonChild, Op::Restart(false)]).collect()
             }
             false => program::draw(&mut self.rng, self.features, 0),
         };

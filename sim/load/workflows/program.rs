@@ -20,10 +20,10 @@ use crate::oracle::workflows::{Life, SHARED_KEY, SUBMITTED_BY};
 
 /// One operation of a run's program.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Op {
+pub(crate) enum Op {
     /// A step of so many milliseconds, which sometimes fails after its effect.
     Step(u64),
-    /// This many concurrent steps. With 0 it gives up on a child after a timeout: this enum is released, and cannot grow.
+    /// This many concurrent steps.
     Steps(u64),
     /// A step that always fails; with `true`, by an error that is not retried.
     Fail(bool),
@@ -49,20 +49,21 @@ pub enum Op {
     Forever,
     /// Waits for a child run.
     Child(Vec<Op>),
-
+    /// Starts a child run, and gives up on it after a timeout.
+    AbandonChild,
     /// Starts a helper, and signals it.
     Helper,
     /// Submits a task.
     Submit,
-    /// Waits for a task that exits with this status. For 2 it waits for three at once, under a quota of one.
+    /// Waits for a task that exits with this status.
     Task(i32),
+    /// Waits for three tasks at once, under a quota of one. Each exits with this status.
+    TasksOverQuota(i32),
     /// Restarts with the rest of the program; with `true`, on the newest version.
     Restart(bool),
 }
 
-pub(super) const IMPATIENT: Op = Op::Steps(0);
-
-/// The outcome of an [`Op`].
+/// The outcome of an operation.
 #[allow(missing_docs)] // named after the operations
 #[derive(Clone, Debug, PartialEq)]
 pub enum Came {
@@ -87,7 +88,7 @@ pub struct Features {
 }
 
 /// Draws a program.
-pub fn draw(rng: &mut RngStream, features: Features, depth: u32) -> Vec<Op> {
+pub(crate) fn draw(rng: &mut RngStream, features: Features, depth: u32) -> Vec<Op> {
     let mut ops = Vec::new();
     for _ in 0..rng.range(0, 6) {
         let op = match rng.range(0, if features.is_modern { 18 } else { 12 }) {
@@ -111,10 +112,13 @@ pub fn draw(rng: &mut RngStream, features: Features, depth: u32) -> Vec<Op> {
             10 => Op::Restart(rng.chance(500)),
             12 | 13 if depth == 0 => Op::LateRace,
             14 if rng.chance(500) => Op::Forever,
-            14 => IMPATIENT,
+            14 => Op::AbandonChild,
             15 => Op::Helper,
             16 => Op::Submit,
-            17 => Op::Task(rng.range(0, 3) as i32),
+            17 => match rng.range(0, 3) as i32 {
+                2 => Op::TasksOverQuota(2),
+                status => Op::Task(status),
+            },
             _ => Op::Draw,
         };
         ops.push(op);
@@ -157,7 +161,7 @@ fn task(place: &str, status: i32) -> SubmitWith {
 async fn perform(run: &Run, life: &Life, op: &Op, place: &str) -> Result<Came, Stop> {
     Ok(match op {
         Op::Step(takes) => Came::Steps(vec![step(run, life, "effect", *takes).await?]),
-        Op::Steps(count @ 1..) => {
+        Op::Steps(count) => {
             let steps = join_all((0..*count).map(|at| step(run, life, "effect", at * 200))).await;
             Came::Steps(steps.into_iter().collect::<Result<_, _>>()?)
         }
@@ -224,7 +228,7 @@ async fn perform(run: &Run, life: &Life, op: &Op, place: &str) -> Result<Came, S
             life.child_has_returned(place);
             ended.map(|()| Came::Done)?
         }
-        Op::Steps(0) => tokio::select! {
+        Op::AbandonChild => tokio::select! {
             biased;
             ended = run.run::<()>(NAP, place, &()) => ended.map(|()| Came::Done)?,
             slept = run.sleep(millis(300)) => slept.map(|()| Came::Done)?,
@@ -237,7 +241,7 @@ async fn perform(run: &Run, life: &Life, op: &Op, place: &str) -> Result<Came, S
             }
         }
         Op::Submit => run.submit(task(place, 0)).await.map(|_| Came::Done)?,
-        Op::Task(status @ 2) => {
+        Op::TasksOverQuota(status) => {
             let submit = |at| {
                 let mut it = task(&format!("{place}.{at}"), *status);
                 it.spec.iter_mut().for_each(|spec| spec.name = format!("{CRAMPED}:"));
@@ -261,17 +265,17 @@ impl std::fmt::Display for Refused {
 }
 
 /// Whether this is a valid outcome of the operation, apart from cancellations.
-pub fn may_come(op: &Op, came: &Came, features: Features) -> bool {
+pub(crate) fn may_come(op: &Op, came: &Came, features: Features) -> bool {
     match (op, came) {
-        (Op::Steps(0), came) => *came == Came::Done,
         (Op::Step(_) | Op::Steps(_), Came::Steps(_)) | (Op::Draw, Came::Drawn(..)) => true,
         (Op::Fail(is_final), Came::Failed(why)) => why == if *is_final { "attempt 1" } else { "attempt 3" },
         (Op::Race(_) | Op::LateRace, Came::Signal(_)) | (Op::LateRace, Came::OtherSignal) => true,
         // A task that is lost again and again has no status.
-        (Op::Task(status), Came::Task(code)) => code.is_none_or(|code| code == *status),
+        (Op::Task(status) | Op::TasksOverQuota(status), Came::Task(code)) => code.is_none_or(|code| code == *status),
         // Older formats cannot make a run wait.
         (Op::Count, Came::Failed(why)) => !features.is_modern && *why == KvReject::NoSpace.to_string(),
-        (Op::Step(_) | Op::Steps(_) | Op::Draw | Op::Fail(_) | Op::Task(_) | Op::Poison | Op::Forever, _) => false,
+        (Op::Step(_) | Op::Steps(_) | Op::Draw | Op::Fail(_) | Op::Poison | Op::Forever, _) => false,
+        (Op::Task(_) | Op::TasksOverQuota(_), _) => false,
         (_, came) => *came == Came::Done,
     }
 }
@@ -286,12 +290,12 @@ pub(super) fn work(run: Run, input: Input, life: Arc<Life>, version: u32) -> Box
             }
             for (number, op) in input.ops.iter().enumerate().skip(input.done) {
                 let place = format!("{}.{number}", run.id());
-                life.begin_op(run.id(), op);
+                life.begin_operation(run.id(), op);
                 let came = match perform(&run, &life, op, &place).await {
                     Err(Stop::Failed(why)) => Came::Failed(why),
                     done => done.unwrap_or(Came::Cancelled),
                 };
-                life.end_op(run.id(), number, op, &came);
+                life.end_operation(run.id(), number, op, &came);
                 let rest = || Input { ops: input.ops.clone(), done: number + 1 };
                 match op {
                     _ if came == Came::Cancelled => return Err(Stop::Cancelled),
@@ -304,7 +308,7 @@ pub(super) fn work(run: Run, input: Input, life: Arc<Life>, version: u32) -> Box
         };
         let ended = ended.await;
         if ended == Err(Stop::Cancelled) {
-            life.begin_op(run.id(), &Op::Step(500));
+            life.begin_operation(run.id(), &Op::Step(500));
             step(&run, &life, "compensate", 500).await?;
         }
         if !matches!(ended, Err(Stop::Restart(_))) {
