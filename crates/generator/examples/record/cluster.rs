@@ -113,9 +113,10 @@ impl Cluster {
         self.propose_own(reports);
     }
 
-    /// Removes a table's row at `position`, modulo the number of rows.
-    pub fn lose_row(&mut self, table: Table, position: usize) {
-        let keys: Vec<_> = log::rows(&self.state, table as usize).into_keys().collect();
+    /// Removes one of the rows whose keys have a prefix: that at `position`, modulo their number.
+    pub fn lose_row(&mut self, table: Table, prefix: &[u8], position: usize) {
+        let mut keys: Vec<_> = log::rows(&self.state, table as usize).into_keys().collect();
+        keys.retain(|key| key.starts_with(prefix));
         if !keys.is_empty() {
             self.append(Input::LostRow(LostRow { table: table as u32, key: keys[position % keys.len()].clone() }));
         }

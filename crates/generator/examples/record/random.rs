@@ -81,7 +81,7 @@ impl Random {
             15..22 => cluster.work(),
             22..24 => cluster.renew(),
             24..27 if !self.sent.is_empty() => cluster.propose(std::slice::from_ref(self.rng.pick(&self.sent))),
-            27..33 if may_be_damaged => cluster.lose_row(*self.rng.pick(CONTAINED), self.rng.bits() as usize),
+            27..33 if may_be_damaged => cluster.lose_row(*self.rng.pick(CONTAINED), b"", self.rng.bits() as usize),
             33..36 if may_be_damaged => {
                 let delete = cluster.rows::<Damage>(Table::Damage).pop().unwrap_or_default().subject;
                 cluster.propose(&[plain(ROOT, Kind::Repair(Repair { delete }))]);

@@ -8,13 +8,15 @@
 //! | `script NAME FORMAT` | begins a script, which is recorded in this format and each later one |
 //! | `procedure NAME`, `call NAME TEXT` | begins lines that scripts share; runs them, with the text for `$1` |
 //! | `define NAME TEXT` | replaces the word `$NAME` in all later lines |
+//! | `reads BYTES` | sets the read budget of each entry of the script |
 //! | `upgrade` | the script is also recorded from each earlier format, with an upgrade at this line |
 //! | `many COUNT COMMAND` | one entry with so many commands, in which `%` counts from 1 |
 //! | `repeat COUNT LINE` | runs a line so many times, in which `%` counts from 1 |
 //! | `relayed COMMAND` | skips the member's checks, as a leader of an earlier release does for fields that it does not know |
 //! | `wait MS`, `elect` | time passes; a term begins |
 //! | `lead`, `work`, `renew`, `settle` | a round of the controllers, of the attempts, of renewals; several of all three |
-//! | `members CHANGE`, `head FIELDS`, `lose TABLE POSITION` | changes members; overwrites counters; loses a row |
+//! | `members CHANGE`, `head FIELDS` | changes members; overwrites counters |
+//! | `lose TABLE PREFIX` | loses the first row whose key has the prefix, which may be empty |
 //!
 //! In a command, `@JOB` is the name of a job's first volume, and `&SERVICE` is the id of a service's first invocation.
 //! Tokens, epochs, fences and the like are filled in from the state, unless the script gives them.
@@ -40,6 +42,7 @@ struct Script {
     name: String,
     /// A procedure has none.
     first_format: Option<u32>,
+    entry_reads: Option<u64>,
     lines: Vec<String>,
 }
 
@@ -56,7 +59,7 @@ pub fn logs(format: u32) -> Vec<Log> {
                 }
                 name += &format!("-from-{from}");
             }
-            let mut cluster = Cluster::empty(name, None);
+            let mut cluster = Cluster::empty(name, script.entry_reads);
             cluster.found(from);
             Runner { cluster: &mut cluster, format, is_traced: false }.call(&script.name);
             logs.push(cluster.log);
@@ -67,8 +70,7 @@ pub fn logs(format: u32) -> Vec<Log> {
 
 /// Prints each line of a script with its last reply and its events.
 pub fn trace(name: &str, format: u32) -> Result<(), String> {
-    find(name)?;
-    let mut cluster = Cluster::empty(name.into(), None);
+    let mut cluster = Cluster::empty(name.into(), find(name)?.entry_reads);
     cluster.found(format);
     Runner { cluster: &mut cluster, format, is_traced: true }.call(name);
     Ok(())
@@ -88,7 +90,7 @@ fn read_scripts() -> Vec<Script> {
     paths.sort();
     let text: String = paths.iter().map(|path| std::fs::read_to_string(path).unwrap()).collect();
     let mut definitions = BTreeMap::<String, String>::new();
-    let mut scripts = Vec::new();
+    let mut scripts = Vec::<Script>::new();
     for line in text.replace("\n ", " ").lines() {
         let words: Vec<_> = line.split(' ').map(|word| definitions.get(word).map_or(word, String::as_str)).collect();
         let line = words.join(" ");
@@ -97,9 +99,10 @@ fn read_scripts() -> Vec<Script> {
         match verb {
             "" | "#" => {}
             "define" => drop(definitions.insert(format!("${name}"), rest.into())),
+            "reads" => scripts.last_mut().unwrap().entry_reads = Some(name.parse().unwrap()),
             "script" | "procedure" => {
                 let first_format = if verb == "script" { Some(rest.parse().unwrap()) } else { None };
-                scripts.push(Script { name: name.into(), first_format, lines: Vec::new() });
+                scripts.push(Script { name: name.into(), first_format, entry_reads: None, lines: Vec::new() });
             }
             _ => scripts.last_mut().unwrap().lines.push(line),
         }
@@ -168,9 +171,9 @@ impl Runner<'_> {
             "members" => self.cluster.change_members(&parse("MemberChange", rest)),
             "head" => self.cluster.append(Input::Head(parse::<Head>("Head", rest).encode_to_vec().into())),
             "lose" => {
-                let (name, position) = first_word(rest);
+                let (name, prefix) = first_word(rest);
                 let table = TABLES.into_iter().find(|table| format!("{table:?}") == name).expect("the table exists");
-                self.cluster.lose_row(table, position.parse().unwrap());
+                self.cluster.lose_row(table, prefix.replace("\\0", "\0").as_bytes(), 0);
             }
             _ => self.propose(&[line.into()]),
         }
@@ -238,6 +241,12 @@ impl Runner<'_> {
             && let Some(volume) = self.cluster.rows::<Volume>(Table::Volumes).iter().find(|volume| volume.job == job)
         {
             return volume.name.clone();
+        }
+        // Before volumes have rows, only a VM's job has the name.
+        if let Some(name) = word.strip_prefix('@')
+            && let Some(job) = self.cluster.rows::<Job>(Table::Jobs).iter().find(|job| job.name == name)
+        {
+            return job.volume.clone();
         }
         if let Some(service) = word.strip_prefix('&')
             && let Some(run) = self.cluster.rows::<Run>(Table::Runs).iter().find(|run| run.workflow == service)

@@ -3,7 +3,7 @@
 //! | text | meaning |
 //! |---|---|
 //! | `count 3`, `force true`, `verb PAUSE` | sets a field, or adds an item to a list; an enum's value may lack its prefix |
-//! | `name "a b"`, `name a`, `value x*1000` | text or bytes; `*` repeats it, and `\0` is a zero byte |
+//! | `name "a b"`, `name a`, `value x*1000` | text or bytes; `*` repeats it, `\0` is a zero byte, and `'` within quotes is `"` |
 //! | `spec { name a }` | merges into a message, or adds one to a list; in a field of bytes it is an encoded command |
 //! | `steps.task.retries 1` | sets a field inside a message, or inside the last message of a list |
 //! | `ports -` | clears a field |
@@ -29,7 +29,7 @@ fn split(text: &str) -> Vec<String> {
     for (number, part) in text.replace("\\0", "\0").split('"').enumerate() {
         let is_quoted = number % 2 == 1;
         if is_quoted {
-            words.push(part.into());
+            words.push(part.replace('\'', "\""));
         } else {
             words.extend(part.split_whitespace().map(String::from));
         }
