@@ -6,15 +6,15 @@ use std::ops::ControlFlow;
 
 use cairn_model::error::Reject;
 use cairn_model::natural;
-use cairn_model::proto::v1::browse::Table as Browsed;
 use cairn_model::proto::v1::browse_reply::{Object, StateCount};
 use cairn_model::proto::v1::tuple_field::Value;
-use cairn_model::proto::v1::{Browse, BrowseReply, Head, NamespacePermission, ObjectSize, Run, Task, TaskSpec};
+use cairn_model::proto::v1::browse::Table as Browsed;
+use cairn_model::proto::v1::{Browse, BrowseReply, Head, NamespacePermission, ObjectSize, TaskSpec};
 use cairn_model::rules::auth::{DASHBOARD_ROLE, Rights};
 use cairn_model::rules::kv::{NoAnswer, prefix_end};
-use cairn_model::table::Table;
+use cairn_state::schema::TASKS;
 use cairn_state::table::{View, number_key};
-use cairn_state::{namespace, table, task, tuple, workflow};
+use cairn_state::{namespace, task, tuple, workflow};
 
 use crate::query::Query;
 
@@ -46,7 +46,7 @@ impl Query for Browse {
 fn tasks(asked: &Browse, worker: u64, rows: &View, rights: Rights<'_>) -> Result<BrowseReply, NoAnswer> {
     rights.in_namespace(None, NamespacePermission::View)?;
     let mut page = Page::new(asked);
-    table::each(rows, Table::Tasks, table::ALL, |mut task: Task| {
+    TASKS.all().each(rows, |mut task| {
         let is_there = worker == 0 || task.attempts.last().is_some_and(|attempt| attempt.worker == worker);
         if is_there && rights.in_namespace(Some(namespace::of_task(&task)), NamespacePermission::View).is_ok() {
             let TaskSpec { name, command, resources, .. } = task.spec.take().unwrap_or_default();
@@ -67,7 +67,7 @@ fn tasks(asked: &Browse, worker: u64, rows: &View, rights: Rights<'_>) -> Result
 
 fn runs(asked: &Browse, workflow: &str, rows: &View, rights: Rights<'_>) -> Result<BrowseReply, NoAnswer> {
     let mut page = Page::new(asked);
-    table::each(rows, Table::Runs, workflow::range_of(workflow), |mut run: Run| {
+    workflow::runs_of(workflow).each(rows, |mut run| {
         if workflow::may_view(rights, &run.workflow, &run.id) {
             let name = format!("{}/{}", run.workflow, run.id);
             (run.timers, run.children, run.pending, run.promises) = Default::default();

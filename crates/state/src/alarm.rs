@@ -4,8 +4,6 @@
 //!   (the leader's keys exceed the quota) ──► NOSPACE: writes that add data are refused ──(disarmed)──► normal
 //! ```
 
-use std::ops::ControlFlow;
-
 use cairn_model::error::{Fault, KvReject, Reject};
 use cairn_model::ids::NodeId;
 use cairn_model::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -14,41 +12,38 @@ use cairn_model::proto::v1;
 use cairn_model::proto::v1::command::Kind;
 pub use cairn_model::rules::alarm::check;
 use cairn_model::rules::kind::{Corrupt, Growth, traits};
-use cairn_model::table::{Read, Table};
-use prost::Message;
+use cairn_model::table::Read;
 
 use crate::kv::header;
 use crate::machine::Apply;
 use crate::member;
-use crate::table::{ALL, each};
-
-fn key(alarm: &AlarmMember) -> [u8; 12] {
-    let mut key = [0; 12];
-    key[..8].copy_from_slice(&alarm.member_id.to_be_bytes());
-    key[8..].copy_from_slice(&alarm.alarm.to_be_bytes());
-    key
-}
+use crate::schema::{ALARMS, AlarmKey};
 
 /// Lists, raises or disarms alarms. Returns the alarms that were listed, raised or disarmed.
 pub(crate) fn change(apply: &mut Apply<'_>, request: &AlarmRequest) -> Result<Result<AlarmResponse, Reject>, Fault> {
     let alarm = AlarmMember { member_id: request.member_id, alarm: request.alarm };
-    let (kind, member) = (alarm.alarm(), NodeId(alarm.member_id));
+    let kind = alarm.alarm();
+    let member = NodeId(alarm.member_id);
+    let key = AlarmKey { member, alarm: alarm.alarm };
     let alarms = match request.action() {
         AlarmAction::Get => all(&apply.rows, request)?,
         AlarmAction::Activate if !member::is_live(&apply.rows, member)? => {
             return Ok(Err(Reject::NotFound(format!("member {member}"))));
         }
         AlarmAction::Activate => {
-            if apply.rows.get(Table::Alarms, &key(&alarm))?.is_none() {
-                apply.rows.put(Table::Alarms, &key(&alarm), &alarm.encode_to_vec())?;
+            if !ALARMS.contains(&apply.rows, key)? {
+                ALARMS.put(&mut apply.rows, key, &alarm)?;
                 *count(&mut apply.head, kind) += 1;
             }
             vec![alarm]
         }
         AlarmAction::Deactivate => {
-            let was = apply.rows.remove(Table::Alarms, &key(&alarm))?;
-            *count(&mut apply.head, kind) -= u64::from(was);
-            was.then_some(alarm).into_iter().collect()
+            if ALARMS.remove(&mut apply.rows, key)? {
+                *count(&mut apply.head, kind) -= 1;
+                vec![alarm]
+            } else {
+                Vec::new()
+            }
         }
     };
     Ok(Ok(AlarmResponse { header: header(apply.head.revision), alarms }))
@@ -66,14 +61,11 @@ fn count(head: &mut v1::Head, kind: AlarmType) -> &mut u64 {
 /// # Errors
 /// The database failed.
 pub fn all(rows: &impl Read, asked: &AlarmRequest) -> Result<Vec<AlarmMember>, Fault> {
-    let mut alarms = Vec::new();
-    each(rows, Table::Alarms, ALL, |alarm: AlarmMember| {
-        let of_member = [0, alarm.member_id].contains(&asked.member_id);
-        if of_member && [AlarmType::None as i32, alarm.alarm].contains(&asked.alarm) {
-            alarms.push(alarm);
-        }
-        Ok(ControlFlow::Continue(()))
-    })?;
+    let mut alarms = ALARMS.all().values(rows)?;
+    alarms.retain(|alarm| {
+        let is_of_member = [0, alarm.member_id].contains(&asked.member_id);
+        is_of_member && [AlarmType::None as i32, alarm.alarm].contains(&asked.alarm)
+    });
     Ok(alarms)
 }
 

@@ -12,8 +12,8 @@ use cairn_model::proto::v1::{AssignTasks, Claim, Event, Task, TaskPhase, Worker}
 use cairn_model::time::ClusterTime;
 
 use crate::machine::Apply;
-use crate::room::Share;
-use crate::{event, format, namespace, room, scheduling, service, task, vm, volume, worker};
+use crate::room::{self, Share};
+use crate::{event, format, namespace, scheduling, service, task, vm, volume, worker};
 
 /// Returns how many tasks were assigned.
 pub(crate) fn apply(apply: &mut Apply<'_>, request: &AssignTasks) -> Result<u64, Fault> {

@@ -8,13 +8,12 @@ use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{
     self, AuditRecord, Head, Member, MemberRole, NamespaceGrant, change_access, change_auth, reply,
 };
-use cairn_model::table::{Read, Table};
-use prost::Message as _;
+use cairn_model::table::Read;
 
 use crate::auth::principal;
 use crate::machine::Apply;
-use crate::table::number_key;
-use crate::{calendar, format, table, task, vm};
+use crate::schema::AUDIT;
+use crate::{calendar, format, task, vm};
 
 /// A record without its number, time and user.
 pub fn entry(action: &str, target: impl ToString, detail: impl ToString) -> AuditRecord {
@@ -32,9 +31,9 @@ pub(crate) fn append(apply: &mut Apply<'_>, record: &AuditRecord) -> Result<(), 
         .map(|text| task::cut(text, AUDIT_TEXT_BYTES_MAX).to_owned());
     let at_ms = calendar::now(&apply.head).unwrap_or_default().0;
     let record = AuditRecord { number, at_ms, user, action, target, detail };
-    apply.rows.put(Table::Audit, &number_key(number), &record.encode_to_vec())?;
+    AUDIT.put(&mut apply.rows, number, &record)?;
     if number > AUDIT_KEPT {
-        apply.rows.remove(Table::Audit, &number_key(number - AUDIT_KEPT))?;
+        AUDIT.remove(&mut apply.rows, number - AUDIT_KEPT)?;
     }
     Ok(())
 }
@@ -231,9 +230,5 @@ pub fn list(head: &Head, rows: &impl Read, asked: &v1::ListAudit) -> Result<v1::
     let limit = u64::from(if asked.limit == 0 { AUDIT_PAGE_MAX } else { asked.limit.min(AUDIT_PAGE_MAX) });
     let newest = head.audit_records;
     let after = asked.after.unwrap_or(newest.saturating_sub(limit)).clamp(newest.saturating_sub(AUDIT_KEPT), newest);
-    let range = (
-        std::ops::Bound::Excluded(number_key(after).into()),
-        std::ops::Bound::Included(number_key(after + limit).into()),
-    );
-    Ok(v1::ListAuditReply { records: table::collect(rows, Table::Audit, range)? })
+    Ok(v1::ListAuditReply { records: AUDIT.between(after + 1, after + limit).values(rows)? })
 }

@@ -9,12 +9,11 @@ pub use cairn_model::rules::command::{check, check_kind, plain, reject};
 use cairn_model::rules::kv::NoAnswer;
 use prost::Message;
 
-use crate::damage;
 use crate::machine::Apply;
 use crate::meter::{self, Meter};
 use crate::{
-    access, actor, alarm, assign, audit, auth, calendar, credential, event, executor, format, job, kv, lease, network,
-    service, session, task, tuple, volume, worker, workflow,
+    access, actor, alarm, assign, audit, auth, calendar, credential, damage, event, executor, format, job, kv, lease,
+    network, service, session, task, tuple, volume, worker, workflow,
 };
 
 /// A validated command. A member proposes only these on behalf of callers.

@@ -24,15 +24,15 @@ use cairn_model::proto::v1::{
 use cairn_model::rules::auth::Principal;
 pub use cairn_model::rules::credential::KEY_BYTES;
 pub(crate) use cairn_model::rules::credential::role_of;
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 use cairn_model::time::WallTime;
-use prost::Message as _;
 use ring::hmac;
 
 use crate::feed::Change;
 use crate::machine::Apply;
-use crate::table::{ALL, View, key_number, number_key};
-use crate::{actor, calendar, member, table, task};
+use crate::schema::{REVOKED, TOKENS};
+use crate::table::View;
+use crate::{actor, calendar, member, task};
 
 /// Signs a text; `None` while the state has no key.
 fn sign(head: &Head, text: String) -> Option<String> {
@@ -134,7 +134,7 @@ fn is_valid_at(head: &Head, rows: &impl Read, principal: Principal<'_>, now: Wal
 
 /// The row of a token, which may have expired.
 pub fn find(rows: &impl Read, id: u64) -> Result<Option<TokenRow>, Fault> {
-    table::find(rows, Table::Tokens, &number_key(id))
+    TOKENS.get(rows, id)
 }
 
 fn has_expired(row: &TokenRow, now: WallTime) -> bool {
@@ -143,8 +143,7 @@ fn has_expired(row: &TokenRow, now: WallTime) -> bool {
 
 /// Whether the credential that a worker's row names was revoked.
 pub fn is_revoked(rows: &impl Read, member: &Member) -> Result<bool, Fault> {
-    let revoked = rows.get(Table::Revoked, &number_key(member.id))?.map(|row| key_number(&row)).transpose()?;
-    Ok(revoked == Some(member.credential))
+    Ok(REVOKED.get(rows, NodeId(member.id))? == Some(member.credential))
 }
 
 /// Whether a worker's credential allows a command: only those about that worker, and about its own attempts.
@@ -187,9 +186,10 @@ pub(crate) fn set_key(apply: &mut Apply<'_>, set: &SetCredentialKey) -> Result<(
 
 /// Removes tokens, and returns how many are left.
 fn remove_where(apply: &mut Apply<'_>, is_meant: impl Fn(&TokenRow) -> bool) -> Result<usize, Fault> {
-    let (gone, left): (Vec<_>, Vec<_>) =
-        table::collect(&apply.rows, Table::Tokens, ALL)?.into_iter().partition(is_meant);
-    gone.iter().try_for_each(|row| apply.rows.remove(Table::Tokens, &number_key(row.id)).map(drop))?;
+    let (gone, left): (Vec<_>, Vec<_>) = TOKENS.all().values(&apply.rows)?.into_iter().partition(is_meant);
+    for row in gone {
+        TOKENS.remove(&mut apply.rows, row.id)?;
+    }
     Ok(left.len())
 }
 
@@ -207,14 +207,14 @@ pub(crate) fn create(apply: &mut Apply<'_>, create: &CreateToken) -> Result<Resu
     apply.head.tokens_created += 1;
     let expires_ms = if ttl_ms == 0 { 0 } else { now.0 + ttl_ms };
     let row = TokenRow { id: apply.head.tokens_created, name, role, created_ms: now.0, expires_ms, certifies };
-    apply.rows.put(Table::Tokens, &number_key(row.id), &row.encode_to_vec())?;
+    TOKENS.put(&mut apply.rows, row.id, &row)?;
     Ok(Ok(row))
 }
 
 pub(crate) fn revoke(apply: &mut Apply<'_>, id: u64) -> Result<Result<(), Reject>, Fault> {
     let now = calendar::now(&apply.head).unwrap_or_default();
     match find(&apply.rows, id)?.filter(|row| !has_expired(row, now)) {
-        Some(_) => apply.rows.remove(Table::Tokens, &number_key(id)).map(|_| Ok(())),
+        Some(_) => TOKENS.remove(&mut apply.rows, id).map(|_| Ok(())),
         None => Ok(Err(Reject::NotFound(format!("valid token {id}")))),
     }
 }
@@ -232,14 +232,14 @@ pub(crate) fn revoke_worker(apply: &mut Apply<'_>, id: NodeId) -> Result<Result<
         )))),
         Some(member) => {
             apply.changes.push(Change::Orders(id));
-            apply.rows.put(Table::Revoked, &number_key(id.0), &number_key(member.credential)).map(Ok)
+            REVOKED.put(&mut apply.rows, id, &member.credential).map(Ok)
         }
     }
 }
 
 /// The tokens that are valid at `now`, and what each worker-only node authenticates with.
 pub fn list(head: &Head, rows: &impl Read, now: WallTime) -> Result<ListTokensReply, Fault> {
-    let mut tokens = table::collect(rows, Table::Tokens, ALL)?;
+    let mut tokens = TOKENS.all().values(rows)?;
     tokens.retain(|row| !head.credential_key.is_empty() && !has_expired(row, now));
     let describe = |member: Member| {
         let is_revoked = is_revoked(rows, &member)?;

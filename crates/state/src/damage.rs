@@ -15,11 +15,10 @@ use cairn_model::limits::DAMAGED_MAX;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{Damage, Head, Job, Repair, RepairReply};
 pub use cairn_model::rules::damage::Subject;
-use prost::Message as _;
 
-use crate::event::numbers_of_job;
 use crate::machine::Apply;
-use crate::table::{self, ALL, Read, Table};
+use crate::schema::{DAMAGE, JOB_VERSIONS};
+use crate::table::Read;
 use crate::{check, format, job, task, workflow};
 
 /// The broken invariants that the current command has met.
@@ -60,7 +59,7 @@ pub(crate) fn record(apply: &mut Apply<'_>) -> Result<(), Fault> {
         apply.has_met_damage = true;
         if apply.has(format::CONTAINMENT) && apply.head.damaged < DAMAGED_MAX {
             let row = Damage { subject, why };
-            apply.rows.put(Table::Damage, row.subject.as_bytes(), &row.encode_to_vec())?;
+            DAMAGE.put(&mut apply.rows, &row.subject, &row)?;
             apply.head.damaged += 1;
         }
     }
@@ -72,7 +71,7 @@ pub(crate) fn find(head: &Head, rows: &impl Read, subject: &Subject) -> Result<O
     if head.damaged == 0 {
         return Ok(None);
     }
-    Ok(table::find::<Damage>(rows, Table::Damage, subject.to_string().as_bytes())?.map(|row| row.why))
+    Ok(DAMAGE.get(rows, &subject.to_string())?.map(|row| row.why))
 }
 
 /// Why a job is damaged, whether or not a command has marked it. Controllers leave such a job as it is.
@@ -88,7 +87,7 @@ pub fn of_job(head: &Head, rows: &impl Read, job: &Job) -> Result<Option<String>
 /// # Errors
 /// The database failed.
 pub fn marked(rows: &impl Read) -> Result<Vec<Damage>, Fault> {
-    table::collect(rows, Table::Damage, ALL)
+    DAMAGE.all().values(rows)
 }
 
 /// Refuses a command that would build on a damaged subject. Stopping a job or a task stays possible.
@@ -106,15 +105,14 @@ pub(crate) fn refusal(apply: &mut Apply<'_>, kind: &Kind) -> Result<Option<Rejec
     };
     let why = match &subject {
         Subject::Job(name) if let Some(job) = job::find(&apply.rows, name)? => of_job(&apply.head, &apply.rows, &job)?,
-        Subject::Job(name) if !numbers_of_job(&apply.rows, Table::JobVersions, name)?.is_empty() => {
+        Subject::Job(name) if JOB_VERSIONS.under(name).has_rows(&apply.rows)? => {
             Some("it has versions, but its own row is lost".into())
         }
         _ => find(&apply.head, &apply.rows, &subject)?,
     };
-    Ok(why.map(|why| {
-        apply.found.report(subject.clone(), &why);
-        reject(&subject, &why)
-    }))
+    let Some(why) = why else { return Ok(None) };
+    apply.found.report(subject.clone(), &why);
+    Ok(Some(reject(&subject, &why)))
 }
 
 pub(crate) fn reject(subject: &Subject, why: &str) -> Reject {
@@ -144,9 +142,7 @@ pub(crate) fn repair(apply: &mut Apply<'_>, request: &Repair) -> Result<Result<R
         }
     }
     corrected += check::correct(apply)?;
-    for row in marked(&apply.rows)? {
-        apply.rows.remove(Table::Damage, row.subject.as_bytes())?;
-    }
+    DAMAGE.all().clear(&mut apply.rows)?;
     apply.head.damaged = 0;
     record(apply)?;
     workflow::object::check::admit_stranded(apply)?;

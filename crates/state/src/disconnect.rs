@@ -16,10 +16,10 @@ use cairn_model::ids::NodeId;
 use cairn_model::limits::{CLOCK_DRIFT_PPM_MAX, EXIT_MESSAGE_BYTES_MAX, KEPT_LEASE};
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{Exit, Head, Task};
-use prost::Message;
 
 use crate::machine::Apply;
-use crate::table::{Rows, Table, number_key};
+use crate::schema::TASKS;
+use crate::table::Rows;
 use crate::{format, service, task, worker};
 
 const _: () = assert!((1_000_000 + CLOCK_DRIFT_PPM_MAX) * 10 <= (1_000_000 - CLOCK_DRIFT_PPM_MAX) * 11);
@@ -71,7 +71,7 @@ pub(crate) fn on_restored(head: &Head, rows: &mut Rows<'_>) -> Result<(), Fault>
             };
             let from_ms = lost_from_ms(head, KEPT_LEASE + task::disconnect(&task));
             task.attempts.last_mut().into_iter().for_each(|attempt| attempt.lost_from_ms = from_ms);
-            rows.put(Table::Tasks, &number_key(id.0), &task.encode_to_vec())?;
+            TASKS.put(rows, id, &task)?;
         }
     }
     Ok(())

@@ -2,38 +2,26 @@
 //! its event.
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::{EVENTS_KEPT, JOB_EVENTS_KEPT, JOBS_PAGE_MAX};
 use cairn_model::proto::v1::{self, Event};
-use cairn_model::table::{Read, Table, prefix_range};
-use prost::Message as _;
+use cairn_model::table::Read;
 
 use crate::machine::Apply;
-use crate::table::{key_number, number_key};
-use crate::{calendar, format, table, worker};
-
-/// The key prefix of a job's rows. Job names contain no zero byte.
-pub(crate) fn job_prefix(job: &str) -> Vec<u8> {
-    [job.as_bytes(), &[0]].concat()
-}
-
-/// The key of a job's numbered row, such as a version, run or event.
-pub(crate) fn job_key(job: &str, number: u64) -> Vec<u8> {
-    [job.as_bytes(), &[0], &number_key(number)].concat()
-}
+use crate::schema::{EVENTS, JOB_EVENTS, JobKey};
+use crate::table::{Codec, TableOf};
+use crate::{calendar, format, worker};
 
 /// The numbers of a job's rows in `table`, ascending.
-pub(crate) fn numbers_of_job(rows: &impl Read, table: Table, job: &str) -> Result<Vec<u64>, Fault> {
-    let prefix = job_prefix(job);
-    let mut numbers = Vec::new();
-    rows.scan(table, prefix_range(&prefix), &mut |key, _| {
-        numbers.push(key_number(&key[prefix.len()..])?);
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(numbers)
+pub(crate) fn numbers_of_job<V: Codec>(
+    rows: &impl Read,
+    table: TableOf<JobKey<'static>, V>,
+    job: &str,
+) -> Result<Vec<u64>, Fault> {
+    table.under(job).map(rows, |row| Ok(row.key()?.number))
 }
 
 /// Records an event, filling in its number and time. Deletes the oldest beyond the limit.
@@ -84,24 +72,25 @@ pub(crate) fn write_new(apply: &mut Apply<'_>) -> Result<(), Fault> {
             if *later >= JOB_EVENTS_KEPT {
                 continue;
             }
-            apply.rows.put(Table::JobEvents, &job_key(&event.job, event.number), &[])?;
+            JOB_EVENTS.put(&mut apply.rows, JobKey { job: &event.job, number: event.number }, &())?;
         }
-        apply.rows.put(Table::Events, &number_key(event.number), &event.encode_to_vec())?;
+        EVENTS.put(&mut apply.rows, event.number, event)?;
     }
     for job in unwritten.into_keys() {
-        let numbers = numbers_of_job(&apply.rows, Table::JobEvents, job)?;
-        numbers[..numbers.len().saturating_sub(JOB_EVENTS_KEPT)].iter().try_for_each(|old| forget(apply, *old))?;
+        let numbers = numbers_of_job(&apply.rows, JOB_EVENTS, job)?;
+        for old in &numbers[..numbers.len().saturating_sub(JOB_EVENTS_KEPT)] {
+            forget(apply, *old)?;
+        }
     }
     Ok(())
 }
 
 /// Deletes an event, if it exists.
 fn forget(apply: &mut Apply<'_>, number: u64) -> Result<(), Fault> {
-    let event: Option<Event> = table::find(&apply.rows, Table::Events, &number_key(number))?;
-    let Some(event) = event else { return Ok(()) };
-    apply.rows.remove(Table::Events, &number_key(number))?;
+    let Some(event) = EVENTS.get(&apply.rows, number)? else { return Ok(()) };
+    EVENTS.remove(&mut apply.rows, number)?;
     if !event.job.is_empty() {
-        apply.rows.remove(Table::JobEvents, &job_key(&event.job, number))?;
+        JOB_EVENTS.remove(&mut apply.rows, JobKey { job: &event.job, number })?;
     }
     Ok(())
 }
@@ -121,18 +110,17 @@ pub fn list(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsRe
             // Event numbers are consecutive, except where a busy job's events were trimmed.
             limit => asked.after.max(newest(rows)?.saturating_sub(limit.into())),
         };
-        let range = (Bound::Excluded(number_key(after).to_vec()), Bound::Unbounded);
-        table::each(rows, Table::Events, range, |event| {
+        EVENTS.all().after(after).each(rows, |event| {
             events.push(event);
             Ok(if events.len() < JOBS_PAGE_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         })?;
         return Ok(v1::ListEventsReply { events });
     }
-    let mut numbers = numbers_of_job(rows, Table::JobEvents, &asked.job)?;
+    let mut numbers = numbers_of_job(rows, JOB_EVENTS, &asked.job)?;
     numbers.retain(|number| *number > asked.after);
     let limit = if asked.limit == 0 { JOBS_PAGE_MAX } else { asked.limit as usize };
     for number in &numbers[numbers.len().saturating_sub(limit)..] {
-        events.extend(table::find::<Event>(rows, Table::Events, &number_key(*number))?);
+        events.extend(EVENTS.get(rows, *number)?);
     }
     Ok(v1::ListEventsReply { events })
 }
@@ -147,8 +135,7 @@ pub fn list_in(
     let wants_oldest = *asked == v1::ListEvents { after: asked.after, ..v1::ListEvents::default() };
     let limit = if asked.limit == 0 { JOBS_PAGE_MAX } else { JOBS_PAGE_MAX.min(asked.limit as usize) };
     let mut events = std::collections::VecDeque::new();
-    let range = (Bound::Excluded(number_key(asked.after).to_vec()), Bound::Unbounded);
-    table::each(rows, Table::Events, range, |event: Event| {
+    EVENTS.all().after(asked.after).each(rows, |event| {
         if asked.before > 0 && event.number >= asked.before || wants_oldest && events.len() == limit {
             return Ok(ControlFlow::Break(()));
         }
@@ -167,9 +154,9 @@ pub fn list_in(
 fn newest(rows: &impl Read) -> Result<u64, Fault> {
     // The table is bounded, and its keys are small.
     let mut newest = 0;
-    rows.scan(Table::Events, table::ALL, &mut |key, _| {
-        newest = key_number(key)?;
-        Ok(ControlFlow::Continue(()))
+    EVENTS.all().for_each(rows, |row| {
+        newest = row.key()?;
+        Ok(())
     })?;
     Ok(newest)
 }

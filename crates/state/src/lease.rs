@@ -16,7 +16,7 @@
 //! memory (`controller/renewals.rs`). That leader ends the lease on time. Any other leader must assume that all of the
 //! reserve was used.
 
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use cairn_model::error::{AuthReject, Fault, KvReject, Reject};
@@ -31,38 +31,21 @@ use cairn_model::proto::etcdserverpb::{
 use cairn_model::proto::v1::{self, LeaseRow};
 use cairn_model::rules::auth::Rights;
 pub use cairn_model::rules::lease::check_grant;
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
-use prost::Message;
 
 use crate::format;
 use crate::kv::{drop_leased, header};
 use crate::machine::Apply;
-use crate::table::{ALL, View, find as find_row, key_number, number_key};
-
-pub(crate) fn key(lease: LeaseId) -> [u8; 8] {
-    number_key(lease.0.cast_unsigned())
-}
-
-/// A lease's key in the expiry index, which is ordered by time.
-pub(crate) fn end_key(end_ms: u64, lease: LeaseId) -> [u8; 16] {
-    let mut bytes = [0; 16];
-    bytes[..8].copy_from_slice(&number_key(end_ms));
-    bytes[8..].copy_from_slice(&key(lease));
-    bytes
-}
-
-fn of_end_key(bytes: &[u8]) -> Result<LeaseId, Fault> {
-    let (_, lease) = bytes.split_at_checked(8).unwrap_or_default();
-    Ok(LeaseId(key_number(lease)?.cast_signed()))
-}
+use crate::schema::{LEASE_ENDS, LEASES, LeaseEndKey};
+use crate::table::View;
 
 /// Looks up a lease.
 ///
 /// # Errors
 /// The database failed.
 pub fn find(rows: &impl Read, lease: LeaseId) -> Result<Option<LeaseRow>, Fault> {
-    find_row(rows, Table::Leases, &key(lease))
+    LEASES.get(rows, lease)
 }
 
 /// When a lease expires, unless the current leader has renewed it from its reserve.
@@ -81,14 +64,10 @@ fn over(row: &LeaseRow, head: &v1::Head) -> ClusterTime {
 fn extend(apply: &mut Apply<'_>, lease: LeaseId, before: Option<&LeaseRow>, ttl_s: u64) -> Result<(), Fault> {
     let end = ClusterTime(apply.head.cluster_time_ms) + Duration::from_secs(ttl_s);
     if let Some(before) = before {
-        apply.rows.remove(Table::LeaseEnds, &end_key(before.end_ms, lease))?;
+        LEASE_ENDS.remove(&mut apply.rows, LeaseEndKey { end_ms: before.end_ms, lease })?;
     }
-    apply.rows.put(Table::LeaseEnds, &end_key(end.0, lease), &[])?;
-    apply.rows.put(
-        Table::Leases,
-        &key(lease),
-        &LeaseRow { ttl_s, end_ms: end.0, ..before.copied().unwrap_or_default() }.encode_to_vec(),
-    )
+    LEASE_ENDS.put(&mut apply.rows, LeaseEndKey { end_ms: end.0, lease }, &())?;
+    LEASES.put(&mut apply.rows, lease, &LeaseRow { ttl_s, end_ms: end.0, ..before.copied().unwrap_or_default() })
 }
 
 pub(crate) fn grant(
@@ -128,7 +107,8 @@ pub(crate) fn revoke(
 
 /// Renews a lease without a new reserve, for holders whose renewals all go through the log.
 pub(crate) fn renew(apply: &mut Apply<'_>, lease: LeaseId) -> Result<(), Fault> {
-    find(&apply.rows, lease)?.map_or(Ok(()), |row| extend(apply, lease, Some(&row), row.ttl_s))
+    let Some(row) = find(&apply.rows, lease)? else { return Ok(()) };
+    extend(apply, lease, Some(&row), row.ttl_s)
 }
 
 /// Renews a lease. As in etcd, the reply for a missing lease has TTL 0.
@@ -170,8 +150,8 @@ pub(crate) fn expire(apply: &mut Apply<'_>, request: &v1::ExpireLeases) -> Resul
 
 fn end(apply: &mut Apply<'_>, lease: LeaseId, row: &LeaseRow) -> Result<(), Fault> {
     drop_leased(apply, lease)?;
-    apply.rows.remove(Table::LeaseEnds, &end_key(row.end_ms, lease))?;
-    apply.rows.remove(Table::Leases, &key(lease))?;
+    LEASE_ENDS.remove(&mut apply.rows, LeaseEndKey { end_ms: row.end_ms, lease })?;
+    LEASES.remove(&mut apply.rows, lease)?;
     apply.head.leases_live -= 1;
     Ok(())
 }
@@ -193,10 +173,10 @@ pub fn expiry(
     now: ClusterTime,
     has_renewed: impl Fn(LeaseId, &LeaseRow) -> bool,
 ) -> Result<v1::ExpireLeases, Fault> {
-    let until = (Bound::Unbounded, Bound::Excluded(number_key(now.0.saturating_add(1)).to_vec()));
+    let due = LEASE_ENDS.all().before(LeaseEndKey { end_ms: now.0.saturating_add(1), lease: LeaseId(0) });
     let mut ended = v1::ExpireLeases { term: term.0, ..Default::default() };
-    rows.scan(Table::LeaseEnds, until, &mut |end, _| {
-        let lease = of_end_key(end)?;
+    due.scan(rows, |end| {
+        let lease = end.key()?.lease;
         let row = find(rows, lease)?;
         let row = row.ok_or_else(|| Fault::new(format!("lease {lease} has an end and is not there")))?;
         if over(&row, head) > now {
@@ -263,10 +243,6 @@ pub fn check_list(rows: &View, rights: Rights<'_>) -> Result<(), AuthReject> {
 /// # Errors
 /// The database failed.
 pub fn all(head: &v1::Head, rows: &impl Read) -> Result<LeaseLeasesResponse, Fault> {
-    let mut leases = Vec::new();
-    rows.scan(Table::LeaseEnds, ALL, &mut |end, _| {
-        leases.push(LeaseStatus { id: of_end_key(end)?.0 });
-        Ok(ControlFlow::Continue(()))
-    })?;
+    let leases = LEASE_ENDS.all().map(rows, |end| Ok(LeaseStatus { id: end.key()?.lease.0 }))?;
     Ok(LeaseLeasesResponse { header: header(head.revision), leases })
 }

@@ -46,6 +46,7 @@ mod reader;
 pub mod room;
 mod scan;
 pub mod scheduling;
+pub mod schema;
 pub mod secret;
 pub mod service;
 pub mod session;

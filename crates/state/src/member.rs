@@ -16,22 +16,17 @@
 //! and one procedure to join, leave and change address. Only [servers](is_server) take part in Raft.
 
 use std::collections::BTreeSet;
-use std::ops::{Bound, ControlFlow};
 
-use cairn_model::error::{Context, Fault};
+use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::{self, MemberRole};
 pub use cairn_model::rules::member::is_server;
-use cairn_model::table::{Read, Table};
-use prost::Message;
+use cairn_model::table::Read;
 
 use crate::feed::{Change, Roster};
 use crate::machine::Apply;
+use crate::schema::MEMBERS;
 use crate::table::View;
-
-fn key(id: NodeId) -> [u8; 8] {
-    id.0.to_be_bytes()
-}
 
 /// Whether a member may go from one role to another. `None` is before it joined.
 pub fn is_legal(from: Option<MemberRole>, to: MemberRole) -> bool {
@@ -57,7 +52,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &v1::MemberChange) -> Result
             return Err(Fault::new(format!("member {id} cannot go from {before:?} to {:?}", member.role())));
         }
         apply.head.members_added = apply.head.members_added.max(id.0);
-        apply.rows.put(Table::Members, &key(id), &member.encode_to_vec())?;
+        MEMBERS.put(&mut apply.rows, id, member)?;
         apply.changes.push(Change::Member(Box::new(member.clone())));
         crate::audit::on_member(apply, &change.author, row.as_ref(), member)?;
         if member.role() == MemberRole::Removed {
@@ -77,7 +72,7 @@ pub fn is_live(rows: &impl Read, id: NodeId) -> Result<bool, Fault> {
 /// # Errors
 /// The database failed.
 pub fn find(rows: &impl Read, id: NodeId) -> Result<Option<v1::Member>, Fault> {
-    crate::table::find(rows, Table::Members, &key(id))
+    MEMBERS.get(rows, id)
 }
 
 /// Whether a member was removed.
@@ -114,10 +109,5 @@ fn among(rows: &View, ids: impl FnOnce(&Roster) -> BTreeSet<NodeId>) -> Result<V
 /// # Errors
 /// The database failed.
 pub fn all(rows: &impl Read) -> Result<Vec<v1::Member>, Fault> {
-    let mut members = Vec::new();
-    rows.scan(Table::Members, (Bound::Unbounded, Bound::Unbounded), &mut |_, row| {
-        members.push(v1::Member::decode(row).context(|| "decode a member".into())?);
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(members)
+    MEMBERS.all().values(rows)
 }

@@ -6,8 +6,7 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::NodeId;
 use cairn_model::proto::etcdserverpb::RangeRequest;
 use cairn_model::proto::mvccpb::KeyValue;
-use cairn_model::proto::v1::Port;
-use cairn_model::proto::v1::{Head, Job, JobSpec, Service, Task};
+use cairn_model::proto::v1::{Head, Job, JobSpec, Port, Service, Task};
 use cairn_model::rules::kv::NoAnswer;
 pub(crate) use cairn_model::rules::publish::prefix;
 use cairn_model::rules::publish::{DNS, TRAEFIK};
@@ -15,10 +14,10 @@ pub use cairn_model::rules::publish::{healthy_places, is_fit};
 use cairn_model::rules::service::has_old_files;
 use cairn_model::table::Read;
 
-use crate::kv::Store;
+use crate::kv::{self, Store};
 use crate::machine::Apply;
 use crate::table::View;
-use crate::{format, kv, member, namespace, task};
+use crate::{format, member, namespace, task};
 
 /// Where an instance can be reached.
 struct Address {

@@ -10,39 +10,23 @@
 //! a request of an unknown session as expired. A session is never silently reopened, because a retry could then take
 //! effect twice. For the same reason session ids are unique, even between a cluster and one restored from its backup.
 
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cairn_model::error::{Context, Fault, KvReject, Reject};
+use cairn_model::error::{Fault, KvReject, Reject};
 use cairn_model::ids::{Seq, SessionId};
-use cairn_model::limits::REFUSAL_BYTES_MIN;
 use cairn_model::limits::{
-    EXPIRE_SESSIONS_MAX, REPLIES_BYTES_MAX, SESSION_ANSWER_BYTES_MAX, SESSION_ANSWERS_BYTES_MAX,
+    EXPIRE_SESSIONS_MAX, REFUSAL_BYTES_MIN, REPLIES_BYTES_MAX, SESSION_ANSWER_BYTES_MAX, SESSION_ANSWERS_BYTES_MAX,
     SESSION_ANSWERS_BYTES_MIN, SESSION_TTL, SESSION_WINDOW_MAX, SESSIONS_MAX,
 };
 use cairn_model::proto::v1::{self, reply};
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 use prost::Message;
 
 use crate::machine::Apply;
+use crate::schema::{REPLIES, ReplyKey, SESSIONS};
 use crate::{command, format};
-
-fn key(session: SessionId) -> [u8; 8] {
-    session.0.to_be_bytes()
-}
-
-fn reply_key(session: SessionId, seq: Seq) -> [u8; 16] {
-    let mut key = [0; 16];
-    key[..8].copy_from_slice(&session.0.to_be_bytes());
-    key[8..].copy_from_slice(&seq.0.to_be_bytes());
-    key
-}
-
-fn read(rows: &impl Read, session: SessionId) -> Result<Option<v1::SessionRow>, Fault> {
-    let row = rows.get(Table::Sessions, &key(session))?;
-    row.map(|row| v1::SessionRow::decode(&*row).context(|| format!("decode the session {session}"))).transpose()
-}
 
 /// How to handle a request of a session.
 pub(crate) enum Begin {
@@ -58,7 +42,7 @@ pub(crate) enum Begin {
 pub(crate) fn begin(apply: &mut Apply<'_>, header: &v1::SessionHeader, user: &str) -> Result<Begin, Fault> {
     let (session, seq, acknowledged) = (SessionId(header.session), Seq(header.seq), Seq(header.acknowledged));
     // A user must not see another user's cached replies.
-    let Some(mut row) = read(&apply.rows, session)?.filter(|row| row.user == user) else {
+    let Some(mut row) = SESSIONS.get(&apply.rows, session)?.filter(|row| row.user == user) else {
         sometimes!("a request came under a session that is gone");
         return Ok(Begin::Refuse(Reject::SessionExpired(session)));
     };
@@ -81,13 +65,13 @@ pub(crate) fn begin(apply: &mut Apply<'_>, header: &v1::SessionHeader, user: &st
     row.kept_bytes = row.kept_bytes.saturating_sub(forgotten);
     row.acknowledged = acknowledged.0;
     row.active_ms = apply.head.cluster_time_ms;
-    apply.rows.put(Table::Sessions, &key(session), &row.encode_to_vec())?;
+    SESSIONS.put(&mut apply.rows, session, &row)?;
     if apply.has(format::BOUNDED)
         && let Err(reject) = apply.budget.left()
     {
         return Ok(Begin::Refuse(reject.into()));
     }
-    match apply.rows.get(Table::Replies, &reply_key(session, seq))? {
+    match REPLIES.get(&apply.rows, ReplyKey { session, seq })? {
         Some(reply) => {
             let len = reply.len() as u64;
             if apply.has(format::BOUNDED)
@@ -110,7 +94,7 @@ pub(crate) fn finish(apply: &mut Apply<'_>, header: &v1::SessionHeader, reply: &
     let (session, seq) = (SessionId(header.session), Seq(header.seq));
     let answer = Bytes::from(reply.encode_to_vec());
     // A request may have closed its own session.
-    let Some(mut row) = read(&apply.rows, session)? else { return Ok(answer) };
+    let Some(mut row) = SESSIONS.get(&apply.rows, session)? else { return Ok(answer) };
     let mut kept = answer.clone();
     if apply.has(format::BOUNDED) {
         let is_refused = matches!(reply.kind, Some(reply::Kind::Rejection(_)));
@@ -128,12 +112,12 @@ pub(crate) fn finish(apply: &mut Apply<'_>, header: &v1::SessionHeader, reply: &
             kept = short.encode_to_vec().into();
         }
         row.kept_bytes += kept.len() as u64;
-        apply.rows.put(Table::Sessions, &key(session), &row.encode_to_vec())?;
+        SESSIONS.put(&mut apply.rows, session, &row)?;
     }
     if apply.has(format::CONTAINMENT) {
         apply.head.replies_bytes += kept.len() as u64;
     }
-    apply.rows.put(Table::Replies, &reply_key(session, seq), &kept)?;
+    REPLIES.put(&mut apply.rows, ReplyKey { session, seq }, &kept)?;
     Ok(answer)
 }
 
@@ -142,25 +126,17 @@ fn forget(apply: &mut Apply<'_>, session: SessionId, from: Seq, to: Seq) -> Resu
     if from > to {
         return Ok(0);
     }
-    let range = (Bound::Included(reply_key(session, from).to_vec()), Bound::Included(reply_key(session, to).to_vec()));
-    let (mut keys, mut bytes) = (Vec::new(), 0);
-    apply.rows.scan(Table::Replies, range, &mut |key, reply| {
-        keys.push(key.to_vec());
-        bytes += reply.len() as u64;
-        Ok(ControlFlow::Continue(()))
-    })?;
-    for key in keys {
-        apply.rows.remove(Table::Replies, &key)?;
-    }
+    let range = REPLIES.between(ReplyKey { session, seq: from }, ReplyKey { session, seq: to });
+    let bytes = range.clear(&mut apply.rows)?;
     apply.head.replies_bytes = apply.head.replies_bytes.saturating_sub(bytes);
     Ok(bytes)
 }
 
 /// Counts the replies that were cached before format 8.
 pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    apply.rows.scan(Table::Replies, crate::table::ALL, &mut |_, reply| {
-        apply.head.replies_bytes += reply.len() as u64;
-        Ok(ControlFlow::Continue(()))
+    REPLIES.all().for_each(&apply.rows, |reply| {
+        apply.head.replies_bytes += reply.value_bytes().len() as u64;
+        Ok(())
     })
 }
 
@@ -174,18 +150,18 @@ pub(crate) fn open(
     }
     let is_drawn = apply.has(format::BOUNDED) && open.id != 0;
     let session = SessionId(if is_drawn { open.id } else { apply.head.sessions_opened + 1 });
-    if read(&apply.rows, session)?.is_some() {
+    if SESSIONS.get(&apply.rows, session)?.is_some() {
         return Ok(Err(Reject::Conflict(format!("there is a session {session} already; open another"))));
     }
     apply.head.sessions_opened += 1;
     apply.head.sessions_live += 1;
     let row = v1::SessionRow { active_ms: apply.head.cluster_time_ms, user: user.into(), ..v1::SessionRow::default() };
-    apply.rows.put(Table::Sessions, &key(session), &row.encode_to_vec())?;
+    SESSIONS.put(&mut apply.rows, session, &row)?;
     Ok(Ok(v1::OpenSessionReply { session: session.0, ttl_ms: SESSION_TTL.as_millis() as u64 }))
 }
 
 pub(crate) fn close(apply: &mut Apply<'_>, session: SessionId, user: &str) -> Result<Result<(), Reject>, Fault> {
-    if read(&apply.rows, session)?.is_none_or(|row| row.user != user) {
+    if SESSIONS.get(&apply.rows, session)?.is_none_or(|row| row.user != user) {
         return Ok(Err(Reject::SessionExpired(session)));
     }
     end(apply, session)?;
@@ -197,7 +173,7 @@ pub(crate) fn expire(apply: &mut Apply<'_>, sessions: &[u64]) -> Result<u64, Fau
     let mut expired = 0;
     for session in sessions.iter().copied().map(SessionId) {
         // The leader's view may have been stale: the session may have been used since.
-        if read(&apply.rows, session)?.is_some_and(|row| is_idle(&row, now)) {
+        if SESSIONS.get(&apply.rows, session)?.is_some_and(|row| is_idle(&row, now)) {
             end(apply, session)?;
             expired += 1;
         } else {
@@ -213,7 +189,7 @@ fn is_idle(row: &v1::SessionRow, now: ClusterTime) -> bool {
 
 fn end(apply: &mut Apply<'_>, session: SessionId) -> Result<(), Fault> {
     forget(apply, session, Seq(0), Seq(u64::MAX))?;
-    let existed = apply.rows.remove(Table::Sessions, &key(session))?;
+    let existed = SESSIONS.remove(&mut apply.rows, session)?;
     assert!(existed, "session {session} ended twice");
     apply.head.sessions_live -= 1;
     Ok(())
@@ -225,11 +201,9 @@ fn end(apply: &mut Apply<'_>, session: SessionId) -> Result<(), Fault> {
 /// The database failed.
 pub fn idle(rows: &impl Read, now: ClusterTime) -> Result<Vec<SessionId>, Fault> {
     let mut idle = Vec::new();
-    rows.scan(Table::Sessions, (Bound::Unbounded, Bound::Unbounded), &mut |key, row| {
-        let session = SessionId(u64::from_be_bytes(key.try_into().context(|| "a session's key".to_string())?));
-        let row = v1::SessionRow::decode(row).context(|| format!("decode the session {session}"))?;
-        if is_idle(&row, now) {
-            idle.push(session);
+    SESSIONS.all().scan(rows, |row| {
+        if is_idle(&row.value()?, now) {
+            idle.push(row.key()?);
         }
         Ok(if idle.len() < EXPIRE_SESSIONS_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;

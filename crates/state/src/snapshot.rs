@@ -8,17 +8,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cairn_model::error::{Context, Fault, ImportError};
-use cairn_model::ids::Index;
+use cairn_model::ids::{Index, NodeId};
 use cairn_model::io::Disk;
 use cairn_model::limits::{CHECKPOINT_BYTES_MAX, TOKENS_BEYOND_A_COPY};
 use cairn_model::proto::v1;
-use cairn_model::table::{Read, TABLES, Table};
+use cairn_model::table::{Read, TABLES};
 use prost::Message;
 use redb::{Database, Durability};
 
 use crate::database::{HEAD, file_bytes, file_name, open_database, read_head, remove_file};
 use crate::machine::{StateReader, head_digest};
-use crate::table::{ALL, Layers, Rows, full_digest, make_tables, number_key};
+use crate::schema::{MEMBERS, REPLIES, SESSIONS};
+use crate::table::{Layers, Rows, full_digest, make_tables};
 use crate::{format, member, volume};
 
 /// Passes the current state to `each` in chunks of about `chunk_bytes`, and returns its head.
@@ -199,19 +200,13 @@ pub fn refound(
         let mut rows = Rows::new(&txn, head.rows_digest);
         for mut before in member::all(&rows)? {
             before.set_role(v1::MemberRole::Removed);
-            rows.put(Table::Members, &number_key(before.id), &before.encode_to_vec())?;
+            MEMBERS.put(&mut rows, NodeId(before.id), &before)?;
         }
         head.members_added += 1;
         let founder = founder(head.members_added);
-        rows.put(Table::Members, &number_key(founder.id), &founder.encode_to_vec())?;
-        for table in [Table::Sessions, Table::Replies] {
-            let mut keys = Vec::new();
-            rows.scan(table, ALL, &mut |key, _| {
-                keys.push(key.to_vec());
-                Ok(ControlFlow::Continue(()))
-            })?;
-            keys.iter().try_for_each(|key| rows.remove(table, key).map(|_| ()))?;
-        }
+        MEMBERS.put(&mut rows, NodeId(founder.id), &founder)?;
+        SESSIONS.all().clear(&mut rows)?;
+        REPLIES.all().clear(&mut rows)?;
         head.sessions_live = 0;
         head.replies_bytes = 0;
         crate::disconnect::on_restored(&head, &mut rows)?;

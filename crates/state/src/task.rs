@@ -14,7 +14,7 @@
 //! Each attempt has its own fencing token, greater than all earlier ones. A report with any token but the current
 //! attempt's is refused and changes nothing.
 
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use cairn_model::backoff::Backoff;
@@ -33,17 +33,17 @@ pub use cairn_model::rules::task::{
     check_submitted, check_with, current, cut, disconnect, is_disconnected, is_ended, is_ending, name, progress,
     understanding,
 };
-use cairn_model::table::{Read, Table, prefix_range};
+use cairn_model::table::Read;
 use cairn_model::time::{ClusterTime, WallTime};
-use prost::Message;
 
 use crate::feed::Change;
 use crate::machine::Apply;
 use crate::namespace::account::{self, Delta};
-use crate::table::{key_number, number_key};
-use crate::{
-    calendar, credential, format, job, namespace, network, room, scheduling, service, table, vm, volume, worker,
+use crate::namespace::{self};
+use crate::schema::{
+    ASSIGNED, AssignedKey, ENDED, INPUTS, ONCE, ONCE_TIMES, OnceTimeKey, PACKAGED, PENDING, TASK_NAMES, TASKS, once_key,
 };
+use crate::{calendar, credential, format, job, network, room, scheduling, service, vm, volume, worker};
 
 /// Whether a task may go from one phase to another. `None` is before it was submitted.
 pub fn is_legal(from: Option<TaskPhase>, to: TaskPhase) -> bool {
@@ -92,7 +92,7 @@ fn given_name(id: TaskId) -> String {
 /// # Errors
 /// The database failed.
 pub fn find(rows: &impl Read, id: TaskId) -> Result<Option<Task>, Fault> {
-    table::find(rows, Table::Tasks, &number_key(id.0))
+    TASKS.get(rows, id)
 }
 
 /// The latest task of a name.
@@ -100,8 +100,8 @@ pub fn find(rows: &impl Read, id: TaskId) -> Result<Option<Task>, Fault> {
 /// # Errors
 /// The database failed.
 pub fn find_name(rows: &impl Read, name: &str) -> Result<Option<Task>, Fault> {
-    match rows.get(Table::TaskNames, name.as_bytes())? {
-        Some(id) => find(rows, TaskId(key_number(&id)?)),
+    match TASK_NAMES.get(rows, name)? {
+        Some(id) => find(rows, id),
         None => Ok(None),
     }
 }
@@ -125,8 +125,7 @@ pub fn list_in(
         limit => limit.min(TASKS_PAGE_MAX),
     };
     let mut reply = v1::ListTasksReply::default();
-    let range = (Bound::Excluded(number_key(request.after).to_vec()), Bound::Unbounded);
-    table::each(rows, Table::Tasks, range, |task| {
+    TASKS.all().after(TaskId(request.after)).each(rows, |task| {
         if !is_visible(namespace::of_task(&task)) {
             return Ok(ControlFlow::Continue(()));
         }
@@ -142,19 +141,23 @@ pub fn list_in(
 
 /// Visits all tasks that have not ended.
 pub fn each_live(rows: &impl Read, mut visit: impl FnMut(Task)) -> Result<(), Fault> {
-    let mut visit = |task| {
+    each_pending(rows, |task| {
         visit(task);
         Ok(())
-    };
-    [Table::Pending, Table::Assigned].into_iter().try_for_each(|index| each_in(rows, index, &mut visit))
+    })?;
+    ASSIGNED.all().for_each(rows, |row| {
+        if let Some(task) = find(rows, row.key()?.task)? {
+            visit(task);
+        }
+        Ok(())
+    })
 }
 
-/// Visits the tasks of [`Table::Pending`] or [`Table::Assigned`].
-pub fn each_in(rows: &impl Read, index: Table, mut visit: impl FnMut(Task) -> Result<(), Fault>) -> Result<(), Fault> {
-    rows.scan(index, table::ALL, &mut |key, _| {
-        // The keys of both end with the task's id.
-        find(rows, TaskId(key_number(&key[key.len().saturating_sub(8)..])?))?.map(&mut visit).transpose()?;
-        Ok(ControlFlow::Continue(()))
+/// Visits the tasks that wait for a worker.
+pub fn each_pending(rows: &impl Read, mut visit: impl FnMut(Task) -> Result<(), Fault>) -> Result<(), Fault> {
+    PENDING.all().for_each(rows, |row| match find(rows, row.key()?)? {
+        Some(task) => visit(task),
+        None => Ok(()),
     })
 }
 
@@ -165,7 +168,7 @@ pub fn each_in(rows: &impl Read, index: Table, mut visit: impl FnMut(Task) -> Re
 /// The database failed.
 pub fn placeable(rows: &impl Read, now: ClusterTime) -> Result<Vec<Task>, Fault> {
     let mut tasks = Vec::new();
-    each_in(rows, Table::Pending, |mut task| {
+    each_pending(rows, |mut task| {
         task.spec.iter_mut().for_each(|spec| (spec.command, spec.env) = Default::default());
         volume::attach(rows, &mut task)?;
         if ClusterTime(task.not_before_ms) <= now && !is_held_back(rows, &task)? {
@@ -198,7 +201,7 @@ pub fn for_worker(rows: &impl Read, worker: NodeId, id: TaskId) -> Result<Option
     task.stop_wanted = is_ending(&task);
     // Once it runs, the worker has the input.
     if task.phase() == TaskPhase::Assigned && task.options.as_ref().is_some_and(|options| options.has_input) {
-        task.input = rows.get(Table::Inputs, &number_key(task.id))?.unwrap_or_default().into();
+        task.input = INPUTS.get(rows, TaskId(task.id))?.unwrap_or_default().into();
     }
     let units = scheduling::variables(&task);
     task.spec.iter_mut().for_each(|spec| spec.env.extend_from_slice(&units));
@@ -218,8 +221,8 @@ pub fn may_create(head: &v1::Head) -> bool {
 /// The blobs of the tasks that have not ended.
 pub fn live_files(rows: &impl Read) -> Result<Vec<v1::File>, Fault> {
     let mut files = std::collections::BTreeMap::new();
-    rows.scan(Table::Packaged, table::ALL, &mut |key, _| {
-        let task = find(rows, TaskId(key_number(key)?))?.unwrap_or_default();
+    PACKAGED.all().scan(rows, |row| {
+        let task = find(rows, row.key()?)?.unwrap_or_default();
         let packaged = package::of(&task).into_iter().flat_map(v1::Package::files);
         files.extend(packaged.map(|file| (file.hash.clone(), file.clone())));
         Ok(ControlFlow::Continue(()))
@@ -229,46 +232,36 @@ pub fn live_files(rows: &impl Read) -> Result<Vec<v1::File>, Fault> {
 
 /// The ids of a worker's tasks. All of their rows at once may be large.
 pub fn ids_of_worker(rows: &impl Read, worker: NodeId) -> Result<Vec<TaskId>, Fault> {
-    let mut ids = Vec::new();
-    rows.scan(Table::Assigned, prefix_range(&number_key(worker.0)), &mut |key, _| {
-        let id = key.get(8..).ok_or_else(|| Fault::new("a short key of an assigned task"))?;
-        ids.push(TaskId(key_number(id)?));
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(ids)
-}
-
-pub(crate) fn assigned_key(worker: NodeId, task: TaskId) -> Vec<u8> {
-    [number_key(worker.0), number_key(task.0)].concat()
+    ASSIGNED.under(worker).map(rows, |row| Ok(row.key()?.task))
 }
 
 /// Stores a task's row.
 pub(crate) fn write(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     let worker = task.attempts.last().map(|attempt| NodeId(attempt.worker));
     apply.changes.push(Change::Task(TaskId(task.id), worker));
-    apply.rows.put(Table::Tasks, &number_key(task.id), &task.encode_to_vec())
+    TASKS.put(&mut apply.rows, TaskId(task.id), task)
 }
 
 /// Moves a task to another phase, writes it, and updates the indexes and counters.
 fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskPhase) -> Result<(), Fault> {
     assert!(is_legal(from, to), "task {} cannot go from {from:?} to {to:?}", task.id);
-    let id = number_key(task.id);
+    let id = TaskId(task.id);
     task.set_phase(to);
     if from == Some(TaskPhase::Pending) {
-        apply.rows.remove(Table::Pending, &id)?;
+        PENDING.remove(&mut apply.rows, id)?;
         apply.found.subtract(&mut apply.head.tasks_pending, 1, &*task);
         room::drop_claim(apply, task)?;
     }
     if from.is_none() || is_ended(task) {
         namespace::count_task(apply, task)?;
         match package::of(task) {
-            Some(_) if from.is_none() => apply.rows.put(Table::Packaged, &id, &[])?,
-            Some(_) => drop(apply.rows.remove(Table::Packaged, &id)?),
+            Some(_) if from.is_none() => PACKAGED.put(&mut apply.rows, id, &())?,
+            Some(_) => drop(PACKAGED.remove(&mut apply.rows, id)?),
             None => {}
         }
     }
     if to == TaskPhase::Pending {
-        apply.rows.put(Table::Pending, &id, &[])?;
+        PENDING.put(&mut apply.rows, id, &())?;
         apply.head.tasks_pending += 1;
     }
     if is_ended(task) {
@@ -276,11 +269,11 @@ fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskP
         task.ended_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
         apply.found.subtract(&mut apply.head.tasks_live, 1, &*task);
         if task.options.as_ref().is_some_and(|options| options.has_input)
-            && let Some(input) = apply.rows.get(Table::Inputs, &id)?
+            && let Some(input) = INPUTS.get(&apply.rows, id)?
         {
             apply.found.subtract(&mut apply.head.inputs_bytes, input.len() as u64, &*task);
             account::add_to_namespace(apply, namespace::of_task(task), -Delta::input(input.len() as u64))?;
-            apply.rows.remove(Table::Inputs, &id)?;
+            INPUTS.remove(&mut apply.rows, id)?;
         }
     }
     write(apply, task)?;
@@ -293,7 +286,7 @@ fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskP
         (true, false) => job::on_task_ended(apply, task),
         (true, true) => {
             apply.head.tasks_ended += 1;
-            apply.rows.put(Table::Ended, &number_key(apply.head.tasks_ended), &id)?;
+            ENDED.put(&mut apply.rows, apply.head.tasks_ended, &id)?;
             crate::workflow::on_task_ended(apply, task)?;
             forget_ended(apply)
         }
@@ -304,22 +297,22 @@ fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskP
 fn forget_ended(apply: &mut Apply<'_>) -> Result<(), Fault> {
     while apply.head.tasks_ended - apply.head.tasks_forgotten > TASKS_ENDED_KEPT {
         apply.head.tasks_forgotten += 1;
-        let number = number_key(apply.head.tasks_forgotten);
+        let number = apply.head.tasks_forgotten;
         // A repair may have left a gap.
-        let Some(id) = apply.rows.get(Table::Ended, &number)? else { continue };
-        apply.rows.remove(Table::Ended, &number)?;
-        forget(apply, TaskId(key_number(&id)?))?;
+        let Some(id) = ENDED.get(&apply.rows, number)? else { continue };
+        ENDED.remove(&mut apply.rows, number)?;
+        forget(apply, id)?;
     }
     Ok(())
 }
 
 /// Deletes an ended task.
 pub(crate) fn forget(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
-    let (task, id) = (find(&apply.rows, id)?, number_key(id.0));
-    apply.rows.remove(Table::Tasks, &id)?;
+    let task = find(&apply.rows, id)?;
+    TASKS.remove(&mut apply.rows, id)?;
     let name = task.and_then(|task| task.spec).unwrap_or_default().name;
-    if apply.rows.get(Table::TaskNames, name.as_bytes())?.is_some_and(|latest| latest == id) {
-        apply.rows.remove(Table::TaskNames, name.as_bytes())?;
+    if TASK_NAMES.get(&apply.rows, &name)? == Some(id) {
+        TASK_NAMES.remove(&mut apply.rows, &name)?;
     }
     Ok(())
 }
@@ -392,7 +385,7 @@ pub(crate) fn submit_with(
     if reply.created && bytes > 0 {
         apply.head.inputs_bytes += bytes;
         account::add_to_namespace(apply, namespace::of(&reply.name), Delta::input(bytes))?;
-        apply.rows.put(Table::Inputs, &number_key(reply.id), &request.input)?;
+        INPUTS.put(&mut apply.rows, TaskId(reply.id), &request.input)?;
     }
     if !request.once.is_empty() {
         note_once(apply, &once, &reply, now)?;
@@ -400,16 +393,8 @@ pub(crate) fn submit_with(
     Ok(Ok(reply))
 }
 
-/// An idempotency key as it is stored: each namespace has its own.
-fn once_key(name: &str, once: &str) -> String {
-    match namespace::of(name) {
-        namespace if namespace == namespace::DEFAULT || once.is_empty() => once.into(),
-        namespace => format!("{namespace}\0{once}"),
-    }
-}
-
 fn find_once(rows: &impl Read, key: &str, now: WallTime) -> Result<Option<v1::OnceRow>, Fault> {
-    let row = if key.is_empty() { None } else { table::find::<v1::OnceRow>(rows, Table::Once, key.as_bytes())? };
+    let row = if key.is_empty() { None } else { ONCE.get(rows, key)? };
     Ok(row.filter(|row| u128::from(now.0.saturating_sub(row.at_ms)) < ONCE_KEPT.as_millis()))
 }
 
@@ -421,24 +406,23 @@ pub(crate) fn is_repeat(rows: &impl Read, name: &str, once: &str, now: WallTime)
 
 /// Records a submission under its idempotency key, and deletes expired and excess keys.
 fn note_once(apply: &mut Apply<'_>, key: &str, reply: &v1::SubmitTaskReply, now: u64) -> Result<(), Fault> {
-    let time_key = |at: u64, key: &[u8]| [&number_key(at)[..], key].concat();
-    if let Some(before) = table::find::<v1::OnceRow>(&apply.rows, Table::Once, key.as_bytes())? {
-        apply.rows.remove(Table::OnceTimes, &time_key(before.at_ms, key.as_bytes()))?;
+    if let Some(before) = ONCE.get(&apply.rows, key)? {
+        ONCE_TIMES.remove(&mut apply.rows, OnceTimeKey { at_ms: before.at_ms, once: key })?;
     }
-    let row = v1::OnceRow { task: reply.id, name: reply.name.clone(), at_ms: now };
-    apply.rows.put(Table::Once, key.as_bytes(), &row.encode_to_vec())?;
-    apply.rows.put(Table::OnceTimes, &time_key(now, key.as_bytes()), &[])?;
-    let (mut times, mut old) = (Vec::new(), 0);
-    apply.rows.scan(Table::OnceTimes, table::ALL, &mut |key, _| {
-        let at = key_number(&key[..8])?;
-        old += usize::from(u128::from(now.saturating_sub(at)) >= ONCE_KEPT.as_millis());
-        times.push(key.to_vec());
-        Ok(ControlFlow::Continue(()))
+    ONCE.put(&mut apply.rows, key, &v1::OnceRow { task: reply.id, name: reply.name.clone(), at_ms: now })?;
+    ONCE_TIMES.put(&mut apply.rows, OnceTimeKey { at_ms: now, once: key }, &())?;
+
+    let mut count = 0_usize;
+    let mut expired = 0;
+    ONCE_TIMES.all().for_each(&apply.rows, |row| {
+        count += 1;
+        expired += usize::from(u128::from(now.saturating_sub(row.key()?.at_ms)) >= ONCE_KEPT.as_millis());
+        Ok(())
     })?;
-    let excess = times.len().saturating_sub(ONCE_KEYS_MAX).max(old);
-    for time in &times[..excess] {
-        apply.rows.remove(Table::OnceTimes, time)?;
-        apply.rows.remove(Table::Once, &time[8..])?;
+    let excess = count.saturating_sub(ONCE_KEYS_MAX).max(expired);
+    for oldest in ONCE_TIMES.all().take(&apply.rows, excess)? {
+        oldest.slot.remove(&mut apply.rows)?;
+        ONCE.remove(&mut apply.rows, oldest.key()?.once)?;
     }
     Ok(())
 }
@@ -454,8 +438,7 @@ pub(crate) fn create(apply: &mut Apply<'_>, task: Task) -> Result<TaskId, Fault>
     apply.head.tasks_live += 1;
     apply.head.needs_credential_key |= !credential::role_of(&task).is_empty();
     let id = TaskId(apply.head.tasks_submitted);
-    let name = task.spec.as_ref().map(|spec| spec.name.as_bytes()).unwrap_or_default();
-    apply.rows.put(Table::TaskNames, name, &number_key(id.0))?;
+    TASK_NAMES.put(&mut apply.rows, name(&task), &id)?;
     let submitted_ms = apply.head.cluster_time_ms;
     let submitted_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
     let mut task = Task { id: id.0, submitted_ms, submitted_at_ms, ..task };
@@ -487,7 +470,7 @@ pub(crate) fn begin_attempt(apply: &mut Apply<'_>, task: &mut Task, id: NodeId) 
     task.attempts.push(Attempt { token, worker: id.0, assigned_ms, units, ..Attempt::default() });
     let excess = task.attempts.len().saturating_sub(ATTEMPTS_KEPT);
     task.attempts.drain(..excess);
-    apply.rows.put(Table::Assigned, &assigned_key(id, TaskId(task.id)), &[])?;
+    ASSIGNED.put(&mut apply.rows, AssignedKey { worker: id, task: TaskId(task.id) }, &())?;
     service::on_going(apply, task, &[])?;
     volume::on_assigned(apply, task)?;
     network::allocation::on_assigned(apply, task, id)?;
@@ -564,7 +547,7 @@ pub(crate) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) ->
     attempt.ended_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
     attempt.exit = Some(exit.clone());
     room::release(apply, id, task)?;
-    apply.rows.remove(Table::Assigned, &assigned_key(id, TaskId(task.id)))?;
+    ASSIGNED.remove(&mut apply.rows, AssignedKey { worker: id, task: TaskId(task.id) })?;
     service::on_attempt_ended(apply, task, &exit)?;
     network::allocation::on_attempt_ended(apply, task, exit.reason())?;
     network::containers::on_attempt_ended(apply, task, exit.reason())?;

@@ -22,14 +22,13 @@ use cairn_model::limits::{KEPT_LEASE, WORKER_AWAY, WORKER_LEASE, WORKER_LEASE_MA
 use cairn_model::proto::v1::{self, MemberRole, Resources, Task, Worker, WorkerStatus};
 use cairn_model::rules::scheduling::title;
 pub use cairn_model::rules::worker::check_features;
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 
-use crate::disconnect;
 use crate::feed::Change;
 use crate::machine::Apply;
-use crate::table::number_key;
-use crate::{credential, event, format, member, room, service, table, task, vm, volume};
+use crate::schema::WORKERS;
+use crate::{credential, disconnect, event, format, member, room, service, task, vm, volume};
 
 /// Whether a worker may go from one status to another. `None` is before it registered.
 pub fn is_legal(from: Option<WorkerStatus>, to: WorkerStatus) -> bool {
@@ -45,12 +44,7 @@ pub fn is_legal(from: Option<WorkerStatus>, to: WorkerStatus) -> bool {
 /// # Errors
 /// The database failed.
 pub fn all(rows: &impl Read) -> Result<Vec<Worker>, Fault> {
-    let mut workers = Vec::new();
-    table::each(rows, Table::Workers, table::ALL, |worker| {
-        workers.push(worker);
-        Ok(std::ops::ControlFlow::Continue(()))
-    })?;
-    Ok(workers)
+    WORKERS.all().values(rows)
 }
 
 /// The workers that are still members. A removed worker may run its tasks until its lease ends, but must get no new
@@ -73,7 +67,7 @@ pub fn of_members(rows: &impl Read) -> Result<Vec<Worker>, Fault> {
 /// # Errors
 /// The database failed.
 pub fn find(rows: &impl Read, id: NodeId) -> Result<Option<Worker>, Fault> {
-    table::find(rows, Table::Workers, &number_key(id.0))
+    WORKERS.get(rows, id)
 }
 
 /// The [`title`] of a worker, or only the id of one that was removed.
@@ -132,7 +126,7 @@ pub fn fits(wanted: &Resources, remaining: &Resources) -> bool {
 
 pub(crate) fn write(apply: &mut Apply<'_>, worker: &Worker) -> Result<(), Fault> {
     apply.changes.push(Change::Worker(NodeId(worker.id)));
-    apply.rows.put(Table::Workers, &number_key(worker.id), &prost::Message::encode_to_vec(worker))
+    WORKERS.put(&mut apply.rows, NodeId(worker.id), worker)
 }
 
 fn go(apply: &mut Apply<'_>, worker: &mut Worker, from: Option<WorkerStatus>, to: WorkerStatus) -> Result<(), Fault> {

@@ -4,17 +4,17 @@ use std::ops::ControlFlow;
 
 use cairn_model::error::Fault;
 use cairn_model::problems::{Kind, Problem, Scope, Subject};
-use cairn_model::proto::v1::{GetRun, Head, WorkflowRow};
-use cairn_model::table::Table;
+use cairn_model::proto::v1::{GetRun, Head};
 use cairn_model::time::ClusterTime;
+use cairn_state::calendar;
+use cairn_state::schema::WORKFLOWS;
 use cairn_state::table::View;
-use cairn_state::workflow::Indexed;
-use cairn_state::{calendar, table, workflow};
+use cairn_state::workflow::{self, Indexed};
 
 use super::{Findings, RECENT};
 
 pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut Findings) -> Result<(), Fault> {
-    table::each(rows, Table::Workflows, table::ALL, |row: WorkflowRow| {
+    WORKFLOWS.all().each(rows, |row| {
         findings.count(Subject::Run, Scope::Workflow(row.name), row.admitted + row.queued);
         Ok(ControlFlow::Continue(()))
     })?;

@@ -10,7 +10,6 @@ use cairn_model::proto::v1::hold::Cause;
 use cairn_model::proto::v1::{
     Choice, GetTaskReply, Head, JobSpec, JobStep, PlannedTask, Task, TaskPhase, TaskSpec, Victim, Worker, WorkerAnswer,
 };
-use cairn_model::table::Table;
 use cairn_model::time::ClusterTime;
 use cairn_state::kv::Store;
 use cairn_state::table::View;
@@ -77,7 +76,7 @@ fn group_waits_for(rows: &View, scene: &Scene<'_>, task: &Task, fits: bool) -> R
     let Some(group) = scheduling::group(task) else { return Ok(None) };
     let (name, size, key) = (&group.name, group.size as usize, group_key(task));
     let (mut members, mut waiting) = (Vec::new(), 0);
-    task::each_in(rows, Table::Pending, |other| {
+    task::each_pending(rows, |other| {
         let is_member = group_key(&other) == key;
         waiting += usize::from(is_member);
         members.extend(Some(other).filter(|_| is_member && (size == 0 || waiting <= size)));

@@ -10,10 +10,10 @@ use cairn_model::limits::{JOBS_PAGE_MAX, LOGS_AT_ONCE_MAX};
 use cairn_model::proto::v1::tasks_server::Tasks as _;
 use cairn_model::proto::v1::{self, DebugFile, LogsPiece, MemberReport, NamespacePermission, OutputRequest};
 use cairn_model::rules::auth::{DASHBOARD_ROLE, Rights};
-use cairn_model::table::Table;
 use cairn_server::{Caller, Server, internal};
+use cairn_state::schema::NAMESPACE_ROWS;
 use cairn_state::table::View;
-use cairn_state::{event, machine, namespace, table};
+use cairn_state::{event, machine, namespace};
 use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use tonic::{Request, Response, Status};
 
@@ -80,7 +80,7 @@ impl v1::operator_server::Operator for OperatorService {
 
 fn viewer(caller: &Caller, rows: &View, rights: Rights<'_>) -> Result<v1::Viewer, Fault> {
     let mut deploys_in = vec![namespace::DEFAULT.to_owned()];
-    table::each(rows, Table::Namespaces, table::ALL, |row: v1::Namespace| {
+    NAMESPACE_ROWS.all().each(rows, |row| {
         deploys_in.extend(Some(row.name).filter(|name| name != namespace::DEFAULT));
         Ok(ControlFlow::Continue(()))
     })?;

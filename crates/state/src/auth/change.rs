@@ -5,14 +5,13 @@ use cairn_model::limits::{PERMISSIONS_BYTES_MAX, PERMISSIONS_MAX, ROLES_MAX, ROL
 use cairn_model::proto::authpb::Permission;
 use cairn_model::proto::v1::change_auth::Change;
 use cairn_model::proto::v1::{ChangeAuth, ChangeAuthReply, NamespaceGrant, RoleRow, UserRow};
-use cairn_model::rules::auth::BUILT_IN;
-use cairn_model::rules::auth::ROOT;
 use cairn_model::rules::auth::change::invalid;
-use cairn_model::table::Table;
+use cairn_model::rules::auth::{BUILT_IN, ROOT};
 use prost::Message;
 
 use super::Auth;
 use crate::machine::Apply;
+use crate::schema::{ROLES, USERS};
 use crate::{credential, format};
 
 /// Changes users or roles, or enables or disables authentication.
@@ -58,7 +57,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeAuth) -> Result<Resul
             Ok(())
         }
         Change::DeleteUser(delete) if auth.enabled && delete.name == ROOT => Err(AuthReject::RootNeeded.into()),
-        Change::DeleteUser(delete) => match apply.rows.remove(Table::Users, delete.name.as_bytes())? {
+        Change::DeleteUser(delete) => match USERS.remove(&mut apply.rows, &delete.name)? {
             true => Ok(()),
             false => Err(AuthReject::UserNotFound.into()),
         },
@@ -101,7 +100,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeAuth) -> Result<Resul
         Change::DeleteRole(delete) if auth.enabled && delete.role == ROOT => Err(AuthReject::RootNeeded.into()),
         Change::DeleteRole(delete) if auth.role(&delete.role).is_none() => Err(AuthReject::RoleNotFound.into()),
         Change::DeleteRole(delete) => {
-            apply.rows.remove(Table::Roles, delete.role.as_bytes())?;
+            ROLES.remove(&mut apply.rows, &delete.role)?;
             credential::revoke_role(apply, &delete.role)?;
             for (name, user) in &auth.users {
                 let mut row = user.row.clone();
@@ -203,11 +202,11 @@ fn limit(what: &str, limit: usize) -> Result<(), Reject> {
 }
 
 fn put_user(apply: &mut Apply<'_>, name: &str, row: &UserRow) -> Result<(), Fault> {
-    apply.rows.put(Table::Users, name.as_bytes(), &row.encode_to_vec())
+    USERS.put(&mut apply.rows, name, row)
 }
 
 fn put_role(apply: &mut Apply<'_>, name: &str, row: &RoleRow) -> Result<(), Fault> {
-    apply.rows.put(Table::Roles, name.as_bytes(), &row.encode_to_vec())
+    ROLES.put(&mut apply.rows, name, row)
 }
 
 /// Applies `change` to a user's row. Rejects if the user does not exist or `change` fails.

@@ -14,28 +14,25 @@ mod change;
 mod secret;
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cairn_model::error::{AuthReject, Context, Fault};
+use cairn_model::error::{AuthReject, Fault};
 use cairn_model::ids::LeaseId;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{self, RoleRow, UserRow};
 pub use cairn_model::rules::auth::change::check_change;
-pub use cairn_model::rules::auth::principal;
 pub(crate) use cairn_model::rules::auth::principal::Principal;
 pub use cairn_model::rules::auth::secret::Password;
 use cairn_model::rules::auth::{BUILT_IN, Ranges, Role};
-pub use cairn_model::rules::auth::{ROOT, Rights, User};
+pub use cairn_model::rules::auth::{ROOT, Rights, User, principal};
 use cairn_model::rules::kind::traits;
-use cairn_model::table::{Read, Table};
-use prost::Message;
+use cairn_model::table::Read;
 
 pub(crate) use self::change::{change, change_grants, forget_namespace};
 pub use self::secret::{is_bcrypt, matches_bcrypt, read_token, sign_token};
 use crate::machine::Apply;
-use crate::table::ALL;
+use crate::schema::{ROLES, USERS};
 
 /// An in-memory copy of the users, roles and permissions.
 #[derive(Default)]
@@ -55,17 +52,17 @@ impl Auth {
     /// # Errors
     /// The database failed, or a row cannot be decoded.
     pub fn load(rows: &impl Read, head: &v1::Head) -> Result<Self, Fault> {
-        let (mut roles, mut users) = (BTreeMap::new(), BTreeMap::new());
-        rows.scan(Table::Roles, ALL, &mut |name, row| {
-            let row = RoleRow::decode(row).context(|| "decode a role".into())?;
+        let mut roles = BTreeMap::new();
+        ROLES.all().for_each(rows, |stored| {
+            let row = stored.value()?;
             let ranges = Arc::new(Ranges::of(&row));
-            roles.insert(text(name)?, Role { row, ranges });
-            Ok(ControlFlow::Continue(()))
+            roles.insert(stored.key()?.to_owned(), Role { row, ranges });
+            Ok(())
         })?;
-        rows.scan(Table::Users, ALL, &mut |name, row| {
-            let row = UserRow::decode(row).context(|| "decode a user".into())?;
-            users.insert(text(name)?, User::new(row, &roles));
-            Ok(ControlFlow::Continue(()))
+        let mut users = BTreeMap::new();
+        USERS.all().for_each(rows, |stored| {
+            users.insert(stored.key()?.to_owned(), User::new(stored.value()?, &roles));
+            Ok(())
         })?;
         let holder =
             |role: String| (role.clone(), User::new(UserRow { roles: vec![role], ..Default::default() }, &roles));
@@ -151,10 +148,6 @@ impl Auth {
             None => Err(AuthReject::Denied),
         }
     }
-}
-
-fn text(name: &[u8]) -> Result<String, Fault> {
-    String::from_utf8(name.to_vec()).context(|| "read the name of a user or a role".into())
 }
 
 /// Authorizes `kind` for the sender of `asked`, which is that command or a batch containing it. Keys attached to leases

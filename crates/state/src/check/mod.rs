@@ -13,16 +13,14 @@ mod store;
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 
-use cairn_model::error::{Context as _, Fault};
+use cairn_model::error::Fault;
 use cairn_model::limits::{DAMAGED_MAX, FINDINGS_MAX, REPAIR_BYTES_MAX};
 use cairn_model::proto::v1::{self, Head};
-use prost::Message;
 
 use crate::damage::{self, Found, Subject};
 use crate::machine::Apply;
-use crate::table::{ALL, EachRow, KeyRange, Read, Table, View, row_digest};
+use crate::table::{Codec, EachRow, Key, KeyRange, Range, Read, Row, Slot, Table, TableOf, View, row_digest, row_name};
 use crate::{job, tuple, worker, workflow};
 
 /// A correction can orphan another row, which the next pass finds.
@@ -71,7 +69,7 @@ pub(crate) fn correct(apply: &mut Apply<'_>) -> Result<u64, Fault> {
                 Some(value) => apply.rows.put(table, &key, &value)?,
                 None => drop(apply.rows.remove(table, &key)?),
             }
-            apply.changes.extend(tasks::change_of(table, &key));
+            apply.changes.extend(tasks::change_of(table, &key)?);
         }
     }
     Ok(corrected)
@@ -129,79 +127,78 @@ impl<'a> Check<'a> {
     }
 
     /// Visits the rows of a range, and returns their number.
-    pub(crate) fn scan(
+    pub(crate) fn scan<K: Key, V: Codec>(
         &mut self,
-        table: Table,
-        range: KeyRange,
-        mut visit: impl FnMut(&mut Self, &[u8], &[u8]) -> Result<(), Fault>,
+        range: Range<K, V>,
+        mut visit: impl FnMut(&mut Self, Row<'_, K, V>) -> Result<(), Fault>,
     ) -> Result<u64, Fault> {
         let mut count = 0;
-        self.rows.0.scan(table, range, &mut |key, value| {
+        range.for_each(self.rows.0, |row| {
             count += 1;
-            visit(self, key, value).map(ControlFlow::Continue)
+            visit(self, row)
         })?;
         Ok(count)
     }
 
-    /// Visits the decoded rows of a table, and returns their number.
-    pub(crate) fn each<M: Message + Default>(
+    /// Visits all rows of a kind with their decoded values, and returns their number.
+    pub(crate) fn each<K: Key, V: Codec>(
         &mut self,
-        table: Table,
-        mut visit: impl FnMut(&mut Self, &[u8], M) -> Result<(), Fault>,
+        table: TableOf<K, V>,
+        mut visit: impl FnMut(&mut Self, &Row<'_, K, V>, V::Value) -> Result<(), Fault>,
     ) -> Result<u64, Fault> {
-        self.scan(table, ALL, |check, key, value| {
-            visit(check, key, M::decode(value).context(|| format!("decode {}", row_name(table, key)))?)
-        })
-    }
-
-    pub(crate) fn has(&self, table: Table, key: &[u8]) -> Result<bool, Fault> {
-        Ok(self.rows.get(table, key)?.is_some())
+        self.scan(table.all(), |check, row| visit(check, &row, row.value()?))
     }
 
     /// A row that follows from others must have exactly this value.
-    pub(crate) fn expect(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        self.allow(table, key);
-        match self.rows.get(table, key)? {
-            Some(found) if found == value => {}
-            Some(_) => self.replace(table, key, Some(value), "does not match the rows that it follows from"),
-            None => self.replace(table, key, Some(value), "is missing"),
-        }
+    pub(crate) fn expect<V: Codec>(&mut self, slot: &Slot<V>, value: &V::Borrowed) -> Result<(), Fault> {
+        self.allow(slot);
+        let value = V::encode(value);
+        let why = match self.rows.get(slot.table, slot.key_bytes())? {
+            Some(found) if found == *value => return Ok(()),
+            Some(_) => "does not match the rows that it follows from",
+            None => "is missing",
+        };
+        self.replace(slot.table, slot.key_bytes(), Some(&value), why);
         Ok(())
     }
 
     /// A row may exist, with any value.
-    pub(crate) fn allow(&mut self, table: Table, key: &[u8]) {
-        self.owned.insert(row_digest(table, key, &[]));
+    pub(crate) fn allow<V: Codec>(&mut self, slot: &Slot<V>) {
+        self.owned.insert(row_digest(slot.table, slot.key_bytes(), &[]));
     }
 
     /// A range must have no rows besides the expected and the allowed ones.
-    pub(crate) fn no_others(&mut self, table: Table, range: KeyRange) -> Result<(), Fault> {
-        self.retain(table, range, |check, key, _| Ok(check.is_owned(table, key)))
+    pub(crate) fn no_others<K: Key, V: Codec>(&mut self, range: Range<K, V>) -> Result<(), Fault> {
+        self.retain(range, |check, row| Ok(check.is_owned(&row.slot())))
+    }
+
+    /// Like [`Self::no_others`], for all kinds of rows in a table.
+    pub(crate) fn no_others_in(&mut self, table: Table) -> Result<(), Fault> {
+        self.no_others(TableOf::<&[u8], ()>::new(table).all())
     }
 
     /// Whether a row was expected or allowed before.
-    pub(crate) fn is_owned(&self, table: Table, key: &[u8]) -> bool {
-        self.owned.contains(&row_digest(table, key, &[]))
+    pub(crate) fn is_owned<V: Codec>(&self, slot: &Slot<V>) -> bool {
+        self.owned.contains(&row_digest(slot.table, slot.key_bytes(), &[]))
     }
 
     /// Each row of a range must have an owner.
-    pub(crate) fn retain(
+    pub(crate) fn retain<K: Key, V: Codec>(
         &mut self,
-        table: Table,
-        range: KeyRange,
-        mut has_owner: impl FnMut(&mut Self, &[u8], &[u8]) -> Result<bool, Fault>,
+        range: Range<K, V>,
+        mut has_owner: impl FnMut(&mut Self, &Row<'_, K, V>) -> Result<bool, Fault>,
     ) -> Result<(), Fault> {
-        self.scan(table, range, |check, key, value| {
-            if !has_owner(check, key, value)? {
-                check.orphan(table, key);
+        self.scan(range, |check, row| {
+            if !has_owner(check, &row)? {
+                check.orphan(&row.slot());
             }
             Ok(())
         })?;
         Ok(())
     }
 
-    pub(crate) fn orphan(&mut self, table: Table, key: &[u8]) {
-        self.replace(table, key, None, "belongs to nothing");
+    pub(crate) fn orphan<V: Codec>(&mut self, slot: &Slot<V>) {
+        self.replace(slot.table, slot.key_bytes(), None, "belongs to nothing");
     }
 
     fn replace(&mut self, table: Table, key: &[u8], value: Option<&[u8]>, why: &str) {
@@ -248,18 +245,4 @@ impl<'a> Check<'a> {
             self.report.findings.push(text);
         }
     }
-}
-
-fn row_name(table: Table, key: &[u8]) -> String {
-    format!("the row \"{}\" of the table {:?}", key[..key.len().min(100)].escape_ascii(), table.name())
-}
-
-/// The number at an offset of a key, or 0 if the key is too short.
-pub(crate) fn number_at(key: &[u8], offset: usize) -> u64 {
-    key.get(offset..).and_then(<[u8]>::first_chunk).copied().map_or(0, u64::from_be_bytes)
-}
-
-/// The name before the first zero byte of a key.
-pub(crate) fn name_in(key: &[u8]) -> String {
-    String::from_utf8_lossy(key.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
 }

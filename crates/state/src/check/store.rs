@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 
 use cairn_model::error::Fault;
-use cairn_model::ids::LeaseId;
+use cairn_model::ids::NodeId;
 use cairn_model::limits::AUDIT_KEPT;
-use cairn_model::proto::etcdserverpb::{AlarmMember, AlarmType};
-use cairn_model::proto::mvccpb::KeyValue;
+use cairn_model::proto::etcdserverpb::AlarmType;
 use cairn_model::proto::v1;
 
-use super::{Check, name_in, number_at};
-use crate::table::{ALL, Table, View, number_key, prefix_range};
-use crate::{event, lease};
+use super::Check;
+use crate::schema::{
+    ALARMS, AUDIT, EVENTS, EXECUTOR_ROWS, ExecutorKey, JOB_EVENTS, JobKey, LEASE_ENDS, LEASES, LeaseEndKey, MEMBERS,
+    NETWORKS, REPLIES, SESSIONS, TOKENS, USERS, VERSIONS, VOLUME_ROWS, VOLUME_WORK, WORKERS,
+};
+use crate::table::{Codec, Key, TableOf, View};
 
 pub(super) fn check(check: &mut Check<'_>, view: &View) -> Result<(), Fault> {
     keys(check, view)?;
@@ -24,33 +26,33 @@ pub(super) fn check(check: &mut Check<'_>, view: &View) -> Result<(), Fault> {
 fn keys(check: &mut Check<'_>, view: &View) -> Result<(), Fault> {
     let index = view.index().read().expect("no code panics while it holds the index");
     let mut leased = 0;
-    let leases = check.each(Table::Leases, |check, key, row: v1::LeaseRow| {
-        let id = LeaseId(number_at(key, 0).cast_signed());
-        leased += index.leased(id).count();
-        check.expect(Table::LeaseEnds, &lease::end_key(row.end_ms, id), &[])
+    let leases = check.each(LEASES, |check, stored, row| {
+        let lease = stored.key()?;
+        leased += index.leased(lease).count();
+        check.expect(&LEASE_ENDS.at(LeaseEndKey { end_ms: row.end_ms, lease }), &())
     })?;
     check.counter("leases_live", |head| &mut head.leases_live, leases);
     if let orphans @ 1.. = index.all_leased().count().saturating_sub(leased) {
         check.fail(format!("{orphans} keys are attached to leases that do not exist"));
     }
     let mut no_space = 0;
-    let alarms = check.each(Table::Alarms, |_, _, row: AlarmMember| {
+    let alarms = check.each(ALARMS, |_, _, row| {
         no_space += u64::from(row.alarm() == AlarmType::Nospace);
         Ok(())
     })?;
     check.counter("alarms_no_space", |head| &mut head.alarms_no_space, no_space);
     check.counter("alarms_corrupt", |head| &mut head.alarms_corrupt, alarms - no_space);
-    check.no_others(Table::LeaseEnds, ALL)
+    check.no_others(LEASE_ENDS.all())
 }
 
 fn sessions(check: &mut Check<'_>) -> Result<(), Fault> {
     let mut total = 0;
-    let count = check.each(Table::Sessions, |check, session, row: v1::SessionRow| {
+    let count = check.each(SESSIONS, |check, session, row| {
         let mut bytes = 0;
-        check.scan(Table::Replies, prefix_range(session), |check, key, reply| {
-            bytes += reply.len() as u64;
-            if number_at(key, 8) > row.acknowledged {
-                check.allow(Table::Replies, key);
+        check.scan(REPLIES.under(session.key()?), |check, reply| {
+            bytes += reply.value_bytes().len() as u64;
+            if reply.key()?.seq.0 > row.acknowledged {
+                check.allow(&reply.slot());
             }
             Ok(())
         })?;
@@ -64,57 +66,54 @@ fn sessions(check: &mut Check<'_>) -> Result<(), Fault> {
     if check.head.format >= crate::format::CONTAINMENT {
         check.counter("replies_bytes", |head| &mut head.replies_bytes, total);
     }
-    check.no_others(Table::Replies, ALL)
+    check.no_others(REPLIES.all())
 }
 
 /// No id in use may be given out again.
 fn ids(check: &mut Check<'_>) -> Result<(), Fault> {
-    fn issued<M: prost::Message + Default>(
+    fn issued<K: Key, V: Codec>(
         check: &mut Check<'_>,
-        table: Table,
-        id: fn(M) -> u64,
+        kind: TableOf<K, V>,
+        id: fn(V::Value) -> u64,
         field: fn(&mut v1::Head) -> &mut u64,
     ) -> Result<u64, Fault> {
-        check.each(table, |check, _, row| {
-            check.issued(table.name(), field, id(row));
+        check.each(kind, |check, _, row| {
+            check.issued(kind.table.name(), field, id(row));
             Ok(())
         })
     }
-    issued(check, Table::Versions, |row: KeyValue| row.mod_revision.cast_unsigned(), |head| &mut head.revision)?;
-    issued(check, Table::Members, |row: v1::Member| row.id, |head| &mut head.members_added)?;
-    issued(check, Table::Users, |row: v1::UserRow| row.since, |head| &mut head.auth_revision)?;
-    issued(check, Table::Tokens, |row: v1::TokenRow| row.id, |head| &mut head.tokens_created)?;
-    issued(check, Table::Events, |row: v1::Event| row.number, |head| &mut head.events)?;
-    let records = issued(check, Table::Audit, |row: v1::AuditRecord| row.number, |head| &mut head.audit_records)?;
+    issued(check, VERSIONS, |row| row.mod_revision.cast_unsigned(), |head| &mut head.revision)?;
+    issued(check, MEMBERS, |row| row.id, |head| &mut head.members_added)?;
+    issued(check, USERS, |row| row.since, |head| &mut head.auth_revision)?;
+    issued(check, TOKENS, |row| row.id, |head| &mut head.tokens_created)?;
+    issued(check, EVENTS, |row| row.number, |head| &mut head.events)?;
+    let records = issued(check, AUDIT, |row| row.number, |head| &mut head.audit_records)?;
     check.equal("audit_records", check.head.audit_records.min(AUDIT_KEPT), records);
     Ok(())
 }
 
 fn references(check: &mut Check<'_>) -> Result<(), Fault> {
-    check.each(Table::Events, |check, _, row: v1::Event| match &*row.job {
+    check.each(EVENTS, |check, _, row| match &*row.job {
         "" => Ok(()),
-        job => check.expect(Table::JobEvents, &event::job_key(job, row.number), &[]),
+        job => check.expect(&JOB_EVENTS.at(JobKey { job, number: row.number }), &()),
     })?;
-    check.no_others(Table::JobEvents, ALL)?;
-    check.retain(Table::Workers, ALL, |check, id, _| check.has(Table::Members, id))?;
-    check.each(Table::Volumes, |check, _, row: v1::Volume| {
-        if row.home > 0 && !check.has(Table::Members, &number_key(row.home))? {
+    check.no_others(JOB_EVENTS.all())?;
+    check.retain(WORKERS.all(), |check, row| MEMBERS.contains(&check.rows, row.key()?))?;
+    check.each(VOLUME_ROWS, |check, _, row| {
+        if row.home > 0 && !MEMBERS.contains(&check.rows, NodeId(row.home))? {
             check.fail(format!("the volume {} is on worker {}, which never joined", row.name, row.home));
         }
         Ok(())
     })?;
-    check.each(Table::VolumeWork, |check, worker, row: v1::VolumeWork| {
+    check.each(VOLUME_WORK, |check, worker, row| {
         for name in row.ordered {
-            if !check.has(Table::Volumes, name.as_bytes())? {
-                check.fail(format!(
-                    "worker {} has an order for the volume {name}, which has no row",
-                    number_at(worker, 0)
-                ));
+            if !VOLUME_ROWS.contains(&check.rows, &name)? {
+                check.fail(format!("worker {} has an order for the volume {name}, which has no row", worker.key()?));
             }
         }
         Ok(())
     })?;
-    check.each(Table::Networks, |check, _, row: v1::Network| {
+    check.each(NETWORKS, |check, _, row| {
         let is_unique = row.taken().count() == std::collections::BTreeSet::from_iter(row.taken()).len();
         if !is_unique || !row.allocations.is_sorted_by_key(|it| it.address) {
             check.fail(format!("the network {} has given an address twice", row.name()));
@@ -126,11 +125,11 @@ fn references(check: &mut Check<'_>) -> Result<(), Fault> {
 
 fn executors(check: &mut Check<'_>) -> Result<(), Fault> {
     let mut totals: BTreeMap<_, _> = check.head.executors.iter().map(|it| (it.name.clone(), (0, 0))).collect();
-    check.retain(Table::ExecutorRows, ALL, |_, key, value| {
-        let name = name_in(key);
-        let Some((rows, bytes)) = totals.get_mut(&name) else { return Ok(false) };
+    check.retain(EXECUTOR_ROWS.all(), |_, row| {
+        let ExecutorKey { executor, key } = row.key()?;
+        let Some((rows, bytes)) = totals.get_mut(executor) else { return Ok(false) };
         *rows += 1;
-        *bytes += (key.len() + value.len()).saturating_sub(name.len() + 1) as u64;
+        *bytes += (key.len() + row.value_bytes().len()) as u64;
         Ok(true)
     })?;
     for v1::ExecutorRow { name, rows, bytes, .. } in check.head.executors.clone() {

@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
-use cairn_model::proto::v1::{
-    OnceRow, Resources, SharedPort, Task, TaskPhase, Units, Usage, Volume, Worker, WorkerStatus,
-};
+use cairn_model::proto::v1::{Resources, SharedPort, Task, TaskPhase, Units, Usage, Volume, Worker, WorkerStatus};
 use cairn_model::rules::package;
-use prost::Message as _;
 
-use super::{Check, number_at};
+use super::Check;
 use crate::feed::Change;
-use crate::table::{ALL, Read as _, Table, number_key};
-use crate::{format, job, namespace, room, service, task};
+use crate::schema::{
+    ASSIGNED, AssignedKey, ENDED, INPUTS, INSTANCES, InstanceKey, ONCE, ONCE_TIMES, OnceTimeKey, PACKAGED, PENDING,
+    TASK_NAMES, TASK_USAGE, TASKS, VOLUME_ROWS, WORKERS,
+};
+use crate::table::Table;
+use crate::{format, job, namespace, room, task};
 
 /// What follows from the live tasks.
 #[derive(Default)]
@@ -39,13 +40,13 @@ struct Reserved {
 pub(super) fn check(check: &mut Check<'_>, workers: Vec<Worker>) -> Result<(), Fault> {
     let is_retained = |task: &Task| task::is_ended(task) && task.job.is_empty();
     let mut retained = BTreeSet::new();
-    check.retain(Table::Ended, ALL, |check, key, id| {
-        let is_in_window = (check.head.tasks_forgotten + 1..=check.head.tasks_ended).contains(&number_at(key, 0));
-        let task = task::find(&check.rows, TaskId(number_at(id, 0)))?;
+    check.retain(ENDED.all(), |check, row| {
+        let is_in_window = (check.head.tasks_forgotten + 1..=check.head.tasks_ended).contains(&row.key()?);
+        let task = task::find(&check.rows, row.value()?)?;
         Ok(is_in_window && task.filter(is_retained).is_some_and(|task| retained.insert(task.id)))
     })?;
     let mut totals = Totals::default();
-    check.each(Table::Tasks, |check, key, task: Task| {
+    check.each(TASKS, |check, stored, task| {
         check.issued("tasks_submitted", |head| &mut head.tasks_submitted, task.id);
         check.issued(
             "attempts_assigned",
@@ -53,7 +54,7 @@ pub(super) fn check(check: &mut Check<'_>, workers: Vec<Worker>) -> Result<(), F
             task.attempts.last().map_or(0, |it| it.token),
         );
         if let Some(instance) = &task.instance {
-            check.expect(Table::Instances, &service::key(&task.job, instance.place, task.id), &[])?;
+            check.expect(&INSTANCES.at(InstanceKey::of_task(&task, instance.place)), &())?;
         }
         let has_owner = if task.job.is_empty() {
             !is_retained(&task) || retained.contains(&task.id)
@@ -61,7 +62,7 @@ pub(super) fn check(check: &mut Check<'_>, workers: Vec<Worker>) -> Result<(), F
             job::check::owns(&check.rows, &task)?
         };
         match (has_owner, task::is_ended(&task)) {
-            (false, true) => check.orphan(Table::Tasks, key),
+            (false, true) => check.orphan(&stored.slot()),
             (false, false) => check.damaged(&task, format!("it has lost track of task {}", task.id)),
             (true, _) => {}
         }
@@ -71,21 +72,22 @@ pub(super) fn check(check: &mut Check<'_>, workers: Vec<Worker>) -> Result<(), F
     check.counter("tasks_pending", |head| &mut head.tasks_pending, totals.pending);
     check.counter("inputs_bytes", |head| &mut head.inputs_bytes, totals.input_bytes);
     for (name, usage) in &totals.namespaces {
-        check.expect(Table::TaskUsage, name.as_bytes(), &usage.encode_to_vec())?;
+        check.expect(&TASK_USAGE.at(name), usage)?;
     }
-    check.retain(Table::TaskNames, ALL, |check, name, id| {
-        Ok(task::find(&check.rows, TaskId(number_at(id, 0)))?.is_some_and(|task| task::name(&task).as_bytes() == name))
+    check.retain(TASK_NAMES.all(), |check, row| {
+        let Some(task) = task::find(&check.rows, row.value()?)? else { return Ok(false) };
+        Ok(task::name(&task) == row.key()?)
     })?;
-    check.each(Table::Once, |check, key, row: OnceRow| {
-        check.expect(Table::OnceTimes, &[&number_key(row.at_ms), key].concat(), &[])
+    check.each(ONCE, |check, stored, row| {
+        check.expect(&ONCE_TIMES.at(OnceTimeKey { at_ms: row.at_ms, once: stored.key()? }), &())
     })?;
     for table in [Table::Pending, Table::Assigned, Table::Packaged, Table::Inputs, Table::TaskUsage, Table::OnceTimes] {
-        check.no_others(table, ALL)?;
+        check.no_others_in(table)?;
     }
-    check.each(Table::Volumes, |check, key, volume: Volume| {
+    check.each(VOLUME_ROWS, |check, stored, volume| {
         match volume.attempt == 0 || totals.tokens.contains(&volume.attempt) {
             true => Ok(()),
-            false => check.expect(Table::Volumes, key, &Volume { attempt: 0, ..volume }.encode_to_vec()),
+            false => check.expect(&stored.slot(), &Volume { attempt: 0, ..volume }),
         }
     })?;
     let live = workers.iter().filter(|row| row.status() != WorkerStatus::Offline).count();
@@ -99,16 +101,16 @@ pub(super) fn check(check: &mut Check<'_>, workers: Vec<Worker>) -> Result<(), F
 }
 
 fn live_task(check: &mut Check<'_>, task: &Task, totals: &mut Totals) -> Result<(), Fault> {
-    let key = number_key(task.id);
+    let id = TaskId(task.id);
     let wanted = task::wanted(task);
     totals.live += 1;
     if package::of(task).is_some() {
-        check.expect(Table::Packaged, &key, &[])?;
+        check.expect(&PACKAGED.at(id), &())?;
     }
     if task.job.is_empty() && task.options.as_ref().is_some_and(|options| options.has_input) {
-        check.allow(Table::Inputs, &key);
-        match check.rows.get(Table::Inputs, &key)? {
-            Some(input) => totals.input_bytes += input.len() as u64,
+        check.allow(&INPUTS.at(id));
+        match INPUTS.at(id).value_len(&check.rows)? {
+            Some(bytes) => totals.input_bytes += bytes as u64,
             None if task.stop_wanted => {}
             None => check.damaged(task, "its standard input is lost".into()),
         }
@@ -124,7 +126,7 @@ fn live_task(check: &mut Check<'_>, task: &Task, totals: &mut Totals) -> Result<
         for id in holders.into_iter().filter(|id| *id > 0) {
             totals.workers.entry(id).or_default().held.insert(task.id);
         }
-        return check.expect(Table::Pending, &key, &[]);
+        return check.expect(&PENDING.at(id), &());
     }
     let Some(attempt) = task::current(task) else {
         check.damaged(task, format!("task {} is assigned, and has no attempt", task.id));
@@ -136,7 +138,7 @@ fn live_task(check: &mut Check<'_>, task: &Task, totals: &mut Totals) -> Result<
     ports.extend(task::fixed_ports(task));
     room::add_shared_ports(shared_ports, task);
     attempt.units.iter().for_each(|it| units.entry(it.name.clone()).or_default().extend(&it.numbers));
-    check.expect(Table::Assigned, &task::assigned_key(NodeId(attempt.worker), TaskId(task.id)), &[])
+    check.expect(&ASSIGNED.at(AssignedKey { worker: NodeId(attempt.worker), task: TaskId(task.id) }), &())
 }
 
 /// The sums wrap, because a pending task may ask for any amount.
@@ -164,16 +166,19 @@ fn worker(check: &mut Check<'_>, mut row: Worker, reserved: Reserved) -> Result<
             row.rollback_reserves.push(reserve);
         }
     }
-    check.expect(Table::Workers, &number_key(row.id), &row.encode_to_vec())
+    check.expect(&WORKERS.at(NodeId(row.id)), &row)
 }
 
 /// What the scheduler and the workers must read again after a correction of this row.
-pub(super) fn change_of(table: Table, key: &[u8]) -> Option<Change> {
-    match table {
-        Table::Pending => Some(Change::Task(TaskId(number_at(key, 0)), None)),
-        Table::Assigned => Some(Change::Task(TaskId(number_at(key, 8)), Some(NodeId(number_at(key, 0))))),
-        Table::Workers => Some(Change::Worker(NodeId(number_at(key, 0)))),
+pub(super) fn change_of(table: Table, key: &[u8]) -> Result<Option<Change>, Fault> {
+    Ok(match table {
+        Table::Pending => Some(Change::Task(PENDING.decode_key(key)?, None)),
+        Table::Assigned => {
+            let AssignedKey { worker, task } = ASSIGNED.decode_key(key)?;
+            Some(Change::Task(task, Some(worker)))
+        }
+        Table::Workers => Some(Change::Worker(WORKERS.decode_key(key)?)),
         Table::Volumes => Some(Change::Volume),
         _ => None,
-    }
+    })
 }

@@ -31,11 +31,12 @@ use prost::Message;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use self::bolt::Bolt;
-use crate::kv::{Position, signed};
+use crate::format;
+use crate::kv::signed;
 use crate::machine::head_digest;
+use crate::schema::{LEASE_ENDS, LEASES, LeaseEndKey, Position};
 use crate::snapshot::Import;
 use crate::table::row_digest;
-use crate::{format, lease};
 
 /// The entry that a converted state counts as having applied.
 pub const APPLIED: (Index, Term) = (Index(1), Term(1));
@@ -247,7 +248,7 @@ fn version(at: Position, is_deletion: bool, value: Bytes) -> Result<KeyValue, Im
 fn leases(db: &mut Bolt<impl Read + Seek>, sink: Sink<'_>) -> Result<u64, ImportError> {
     let mut ends = Vec::new();
     db.each("lease", &mut |key, value| {
-        let is_valid = |it: &Lease| it.id != 0 && key == lease::key(LeaseId(it.id))[..];
+        let is_valid = |it: &Lease| it.id != 0 && key == LEASES.at(LeaseId(it.id)).key_bytes();
         let found =
             Lease::decode(value).ok().filter(is_valid).ok_or_else(|| invalid("one of its leases is damaged"))?;
         if ends.len() as u64 == LEASES_MAX {
@@ -255,10 +256,11 @@ fn leases(db: &mut Bolt<impl Read + Seek>, sink: Sink<'_>) -> Result<u64, Import
         }
         let ttl_s = (found.ttl.max(0) as u64).clamp(LEASE_TTL_MIN.as_secs(), LEASE_TTL_MAX.as_secs());
         let end_ms = 1_000 * if found.remaining_ttl > 0 { ttl_s.min(found.remaining_ttl as u64) } else { ttl_s };
-        ends.push(lease::end_key(end_ms, LeaseId(found.id)));
+        let end = LEASE_ENDS.at(LeaseEndKey { end_ms, lease: LeaseId(found.id) });
+        ends.push(Bytes::copy_from_slice(end.key_bytes()));
         sink(Table::Leases, key, LeaseRow { ttl_s, end_ms, ..LeaseRow::default() }.encode_to_vec())
     })?;
     ends.sort_unstable();
-    ends.iter().try_for_each(|end| sink(Table::LeaseEnds, end.to_vec().into(), Vec::new()))?;
+    ends.iter().try_for_each(|end| sink(Table::LeaseEnds, end.clone(), Vec::new()))?;
     Ok(ends.len() as u64)
 }

@@ -22,11 +22,12 @@ use cairn_model::limits::{EXECUTOR_BYTES_MAX, EXECUTOR_WORK_BYTES_MAX, EXECUTORS
 use cairn_model::proto::v1::{EnableExecutor, ExecutorReply, ExecutorRequest, ExecutorRow, Head};
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::kv::NoAnswer;
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 
 pub use self::registry::{Registry, check_registered};
 use crate::machine::Apply;
+use crate::schema::EXECUTOR_ROWS;
 use crate::{calendar, member};
 
 /// The key whose permissions an executor has.
@@ -94,10 +95,7 @@ pub(crate) fn run(apply: &mut Apply<'_>, request: &ExecutorRequest, user: &str) 
         return Err(refusal(&request.name, why).into());
     }
     for (key, value) in &changes.writes {
-        match value {
-            Some(value) => apply.rows.put(Table::ExecutorRows, key, value)?,
-            None => drop(apply.rows.remove(Table::ExecutorRows, key)?),
-        }
+        EXECUTOR_ROWS.at(EXECUTOR_ROWS.decode_key(key)?).set(&mut apply.rows, value.as_deref())?;
     }
     store(&mut apply.head, changes.totals);
     Ok(reply)

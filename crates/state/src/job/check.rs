@@ -2,69 +2,70 @@
 
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
-use cairn_model::proto::v1::{Job, JobRun, JobSpec, JobStep, JobVersion, Network, Service, StopJob, Task, Volume};
-use prost::Message as _;
+use cairn_model::proto::v1::{Job, JobRun, JobSpec, JobStep, JobVersion, Service, StopJob, Task, Volume};
 
-use super::{all_of, find, runs, version, write};
-use crate::check::{Check, name_in};
+use super::{find, runs, version, write};
+use crate::check::Check;
 use crate::damage::Subject;
-use crate::event::{job_key, job_prefix};
 use crate::machine::Apply;
-use crate::table::{ALL, Read, Table, prefix_range};
+use crate::schema::{ASSIGNED, AssignedKey, INSTANCES, JOB_RUNS, JOB_VERSIONS, JOBS, JobKey, NETWORKS, VOLUME_ROWS};
+use crate::table::{Read, Table};
 use crate::{format, namespace, service, task, volume, workflow};
 
 /// Checks all jobs. Their tasks were checked before.
 pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
-    let count = check.each(Table::Jobs, |check, key, job: Job| {
+    let count = check.each(JOBS, |check, stored, job| {
         let has_volumes = check.head.format >= format::VOLUMES;
         if let Some(why) = lost_version(&check.rows, &job)?.or(lost_part(&check.rows, &job, has_volumes)?) {
             check.damaged(Subject::Job(job.name.clone()), why);
         }
         let mut published = 0;
-        check.scan(Table::Instances, prefix_range(&job_prefix(&job.name)), |check, key, _| {
+        check.scan(INSTANCES.under(&job.name), |check, row| {
             // A key without a task marks its place as published.
-            if key.len() == job_key(&job.name, 0).len() {
+            if row.key()?.task.is_none() {
                 published += 1;
-                check.allow(Table::Instances, key);
+                check.allow(&row.slot());
             }
             Ok(())
         })?;
-        check.expect(Table::Jobs, key, &Job { published, ..job }.encode_to_vec())
+        check.expect(&stored.slot(), &Job { published, ..job })
     })?;
     check.counter("jobs", |head| &mut head.jobs, count);
-    for table in [Table::JobVersions, Table::JobRuns] {
-        check.scan(table, ALL, |check, key, _| exists(check, name_in(key), table))?;
-    }
-    check.each(Table::Volumes, |check, _, row: Volume| match row.is_deleted || row.place.is_some() {
+    check.scan(JOB_VERSIONS.all(), |check, row| exists(check, row.key()?.job.into(), Table::JobVersions))?;
+    check.scan(JOB_RUNS.all(), |check, row| exists(check, row.key()?.job.into(), Table::JobRuns))?;
+    check.each(VOLUME_ROWS, |check, _, row| match row.is_deleted || row.place.is_some() {
         true => Ok(()),
         false => exists(check, row.job, Table::Volumes),
     })?;
-    check.each(Table::Networks, |check, key, mut row: Network| {
+    check.each(NETWORKS, |check, stored, mut row| {
         for allocation in std::mem::take(&mut row.allocations) {
             let job = &allocation.job;
-            if job.is_empty() || allocation.worker + allocation.lost_on > 0 || check.has(Table::Jobs, job.as_bytes())? {
+            if job.is_empty() || allocation.worker + allocation.lost_on > 0 || JOBS.contains(&check.rows, job)? {
                 row.allocations.push(allocation);
             }
         }
         for service in std::mem::take(&mut row.services) {
-            if check.has(Table::Jobs, namespace::qualify(row.namespace(), &service.name).as_bytes())? {
+            if JOBS.contains(&check.rows, &namespace::qualify(row.namespace(), &service.name))? {
                 row.services.push(service);
             }
         }
         for endpoint in std::mem::take(&mut row.endpoints) {
             if endpoint.held_until_ms > 0
-                || check.has(Table::Assigned, &task::assigned_key(NodeId(endpoint.worker), TaskId(endpoint.task_id)))?
+                || ASSIGNED.contains(
+                    &check.rows,
+                    AssignedKey { worker: NodeId(endpoint.worker), task: TaskId(endpoint.task_id) },
+                )?
             {
                 row.endpoints.push(endpoint);
             }
         }
-        check.expect(Table::Networks, key, &row.encode_to_vec())
+        check.expect(&stored.slot(), &row)
     })?;
-    check.no_others(Table::Instances, ALL)
+    check.no_others(INSTANCES.all())
 }
 
 fn exists(check: &mut Check<'_>, job: String, named_in: Table) -> Result<(), Fault> {
-    if !check.has(Table::Jobs, job.as_bytes())? {
+    if !JOBS.contains(&check.rows, &job)? {
         check.damaged(Subject::Job(job), format!("the table {:?} has it, but its own row is lost", named_in.name()));
     }
     Ok(())
@@ -72,7 +73,7 @@ fn exists(check: &mut Check<'_>, job: String, named_in: Table) -> Result<(), Fau
 
 /// The one check that is cheap enough for every command and every pass of a controller.
 pub(crate) fn lost_version(rows: &impl Read, job: &Job) -> Result<Option<String>, Fault> {
-    let is_lost = rows.get(Table::JobVersions, &job_key(&job.name, job.version))?.is_none();
+    let is_lost = !JOB_VERSIONS.contains(rows, JobKey { job: &job.name, number: job.version })?;
     Ok(is_lost.then(|| format!("its version {} is lost", job.version)))
 }
 
@@ -113,7 +114,7 @@ pub(crate) fn owns(rows: &impl Read, task: &Task) -> Result<bool, Fault> {
 
 /// The nearest thing to a lost specification, by which addresses can still be withdrawn.
 pub(super) fn substitute_spec(rows: &impl Read, name: &str) -> Result<JobSpec, Fault> {
-    if let Some(spec) = all_of::<JobVersion>(rows, Table::JobVersions, name)?.pop().and_then(|newest| newest.spec) {
+    if let Some(spec) = JOB_VERSIONS.under(name).values(rows)?.pop().and_then(|newest| newest.spec) {
         return Ok(spec);
     }
     let Task { spec: task, options, instance, .. } = service::instances(rows, name)?.pop().unwrap_or_default();
@@ -126,17 +127,17 @@ pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<(), Fault> {
     let found = find(&apply.rows, name)?;
     apply.head.jobs += u64::from(found.is_none());
     // The newest version names the network that the job has to leave.
-    let version = all_of::<JobVersion>(&apply.rows, Table::JobVersions, name)?.pop().map_or(1, |it| it.version);
+    let version = JOB_VERSIONS.under(name).values(&apply.rows)?.pop().map_or(1, |it| it.version);
     let mut job = found.unwrap_or_else(|| Job { name: name.into(), version, ..Job::default() });
     let spec = Some(super::spec(&apply.rows, &job)?);
     let row = JobVersion { version: job.version, spec, ..JobVersion::default() };
-    apply.rows.put(Table::JobVersions, &job_key(name, job.version), &row.encode_to_vec())?;
+    JOB_VERSIONS.put(&mut apply.rows, JobKey { job: name, number: job.version }, &row)?;
     let is_disk = |it: &Volume| it.job == name && it.place.is_none() && !it.is_deleted;
     job.volume = volume::all(&apply.rows)?.into_iter().find(is_disk).unwrap_or_default().name;
     workflow::object::jobs::remove_all(apply, name)?;
     write(apply, &Job { hook: 0, preparations: Vec::new(), deployments: Vec::new(), ..job })?;
-    for run in all_of::<JobRun>(&apply.rows, Table::JobRuns, name)? {
-        apply.rows.remove(Table::JobRuns, &job_key(name, run.run))?;
+    for run in JOB_RUNS.under(name).values(&apply.rows)? {
+        JOB_RUNS.remove(&mut apply.rows, JobKey { job: name, number: run.run })?;
         for (workflow, id) in run.steps.iter().filter_map(|step| step.workflow_run.split_once('/')) {
             workflow::cancel_for_job(apply, workflow, id)?;
         }

@@ -20,33 +20,33 @@ mod runs;
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::TaskId;
 use cairn_model::limits::{JOB_RUNS_KEPT, JOB_VERSIONS_KEPT, JOBS_MAX, JOBS_PAGE_MAX};
-use cairn_model::proto::v1::{self, Event, Job, JobRun, JobSpec, JobVersion};
+use cairn_model::proto::v1::{self, Event, Job, JobSpec, JobVersion};
 pub(crate) use cairn_model::rules::job::check_name;
 pub use cairn_model::rules::job::check_put;
 use cairn_model::rules::job::check_spec;
 use cairn_model::rules::schedule::Schedule;
 use cairn_model::rules::service::release;
-use cairn_model::table::{Read, Table};
-use prost::Message as _;
+use cairn_model::table::Read;
 
 pub(crate) use self::control::control;
 pub(crate) use self::revert::{revert, revert_target};
 use self::runs::{as_now, live, run_of};
 pub(crate) use self::runs::{go_back, live as live_runs, on_task_ended, on_workflow_ended, start_run};
 use crate::damage::Subject;
-use crate::event::{job_key, job_prefix, numbers_of_job};
+use crate::event::{self, numbers_of_job};
 use crate::feed::Change;
 use crate::machine::Apply;
 use crate::network::allocation::{self, Outcome};
 use crate::network::containers;
-use crate::{calendar, event, format, namespace, publish, service, table, task, template, vm, volume, workflow};
+use crate::schema::{JOB_RUNS, JOB_VERSIONS, JOBS, JobKey};
+use crate::{calendar, format, namespace, publish, service, task, template, vm, volume, workflow};
 
 /// A job, if it exists.
 ///
 /// # Errors
 /// The database failed.
 pub fn find(rows: &impl Read, name: &str) -> Result<Option<Job>, Fault> {
-    table::find(rows, Table::Jobs, name.as_bytes())
+    JOBS.get(rows, name)
 }
 
 /// A job's current specification. A [damaged](crate::damage::of_job) job gets a substitute, so that it fails no listing
@@ -63,12 +63,8 @@ pub fn spec(rows: &impl Read, job: &Job) -> Result<JobSpec, Fault> {
 /// # Errors
 /// The database failed.
 pub fn version(rows: &impl Read, name: &str, number: u64) -> Result<Option<JobSpec>, Fault> {
-    let version: Option<JobVersion> = table::find(rows, Table::JobVersions, &job_key(name, number))?;
+    let version = JOB_VERSIONS.get(rows, JobKey { job: name, number })?;
     Ok(version.and_then(|version| version.spec))
-}
-
-fn all_of<M: prost::Message + Default>(rows: &impl Read, table: Table, job: &str) -> Result<Vec<M>, Fault> {
-    table::collect(rows, table, table::prefix_range(&job_prefix(job)))
 }
 
 /// A job with its versions and runs.
@@ -77,10 +73,10 @@ fn all_of<M: prost::Message + Default>(rows: &impl Read, table: Table, job: &str
 /// The database failed.
 pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
     let Some(job) = find(rows, name)? else { return Ok(v1::GetJobReply::default()) };
-    let versions: Vec<JobVersion> = all_of(rows, Table::JobVersions, name)?;
+    let versions = JOB_VERSIONS.under(name).values(rows)?;
     let in_force = versions.last().and_then(|version| version.spec.as_ref());
     let interface = in_force.map(|spec| allocation::of_job(rows, spec)).transpose()?.flatten();
-    let runs = all_of(rows, Table::JobRuns, name)?.into_iter().map(|run| as_now(rows, run));
+    let runs = JOB_RUNS.under(name).values(rows)?.into_iter().map(|run| as_now(rows, run));
     let instances = service::outline(rows, name)?;
     let volume = volume::find(rows, &job.volume)?;
     let hook = service::hook(rows, &job)?;
@@ -95,7 +91,7 @@ pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
 /// The versions that may start again without being put from a file: the newest, those that runs and deployments use,
 /// the last two good ones, and the one that `job revert` would return to.
 pub fn current_specs(rows: &impl Read, job: &Job) -> Result<Vec<JobSpec>, Fault> {
-    let versions: Vec<JobVersion> = all_of(rows, Table::JobVersions, &job.name)?;
+    let versions = JOB_VERSIONS.under(&job.name).values(rows)?;
     let good = versions.iter().find(|it| it.version == job.good_version).and_then(|it| it.spec.clone());
     let is_other =
         |it: &&JobVersion| it.spec.as_ref().zip(good.as_ref()).is_some_and(|(a, b)| !service::is_alike(a, b));
@@ -121,10 +117,11 @@ pub fn list_in(
     asked: &v1::ListJobs,
     is_visible: &dyn Fn(&str) -> bool,
 ) -> Result<v1::ListJobsReply, Fault> {
-    let after = std::ops::Bound::Excluded(asked.after.as_bytes().to_vec());
     let mut found: Vec<Job> = Vec::new();
-    table::each(rows, Table::Jobs, (after, std::ops::Bound::Unbounded), |job: Job| {
-        found.extend(Some(job).filter(|job| is_visible(namespace::of(&job.name))));
+    JOBS.all().after(&asked.after).each(rows, |job| {
+        if is_visible(namespace::of(&job.name)) {
+            found.push(job);
+        }
         let is_full = found.len() > JOBS_PAGE_MAX;
         Ok(if is_full { std::ops::ControlFlow::Break(()) } else { std::ops::ControlFlow::Continue(()) })
     })?;
@@ -158,11 +155,11 @@ pub fn live_tasks(rows: &impl Read, name: &str) -> Result<Vec<v1::Task>, Fault> 
 /// # Errors
 /// The database failed.
 pub fn all(rows: &impl Read) -> Result<Vec<Job>, Fault> {
-    table::collect(rows, Table::Jobs, table::ALL)
+    JOBS.all().values(rows)
 }
 
 pub(crate) fn write(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
-    apply.rows.put(Table::Jobs, job.name.as_bytes(), &job.encode_to_vec())
+    JOBS.put(&mut apply.rows, &job.name, job)
 }
 
 pub(crate) fn note(apply: &mut Apply<'_>, job: &str, kind: &str, text: String) -> Result<(), Fault> {
@@ -300,9 +297,9 @@ fn disown_versions(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fault> {
     job.good_version = 0;
     job.gone_back_from = 0;
     job.rollout = None;
-    for row in all_of::<JobVersion>(&apply.rows, Table::JobVersions, &job.name)? {
-        let key = job_key(&job.name, row.version);
-        apply.rows.put(Table::JobVersions, &key, &JobVersion { was_good: false, ..row }.encode_to_vec())?;
+    for row in JOB_VERSIONS.under(&job.name).values(&apply.rows)? {
+        let key = JobKey { job: &job.name, number: row.version };
+        JOB_VERSIONS.put(&mut apply.rows, key, &JobVersion { was_good: false, ..row })?;
     }
     Ok(())
 }
@@ -318,7 +315,7 @@ pub(crate) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, 
     job.updated_ms = put_ms;
     let row =
         JobVersion { version: job.version, spec: Some(spec.clone()), put_ms, why: why.into(), ..JobVersion::default() };
-    apply.rows.put(Table::JobVersions, &job_key(&job.name, job.version), &row.encode_to_vec())?;
+    JOB_VERSIONS.put(&mut apply.rows, JobKey { job: &job.name, number: job.version }, &row)?;
     containers::on_version(apply, spec)?;
     let mut in_use: Vec<u64> = live(&apply.rows, &job.name)?.iter().map(|run| run.version).collect();
     in_use.push(job.good_version);
@@ -327,12 +324,12 @@ pub(crate) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, 
     let instances = instances.iter().filter(|task| !task::is_ended(task));
     in_use.extend(instances.filter_map(|task| Some(task.instance.as_ref()?.version)));
     if apply.has(format::RELEASES) && spec.service.is_some() && job.version > JOB_VERSIONS_KEPT {
-        let versions = all_of(&apply.rows, Table::JobVersions, &job.name)?;
+        let versions = JOB_VERSIONS.under(&job.name).values(&apply.rows)?;
         in_use.extend(release::last(&versions, JOB_VERSIONS_KEPT as usize));
     }
-    for old in numbers_of_job(&apply.rows, Table::JobVersions, &job.name)? {
+    for old in numbers_of_job(&apply.rows, JOB_VERSIONS, &job.name)? {
         if old + JOB_VERSIONS_KEPT <= job.version && !in_use.contains(&old) {
-            apply.rows.remove(Table::JobVersions, &job_key(&job.name, old))?;
+            JOB_VERSIONS.remove(&mut apply.rows, JobKey { job: &job.name, number: old })?;
         }
     }
     Ok(())
@@ -348,7 +345,7 @@ pub(crate) fn remove_if_over(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fau
 
 /// Deletes a job that has no live tasks.
 fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
-    for run in all_of::<JobRun>(&apply.rows, Table::JobRuns, &job.name)? {
+    for run in JOB_RUNS.under(&job.name).values(&apply.rows)? {
         runs::forget_run(apply, &job.name, &run)?;
     }
     service::forget_all(apply, &job.name)?;
@@ -363,10 +360,8 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
         true => volume::on_removed(apply, job)?,
         false => vm::on_removed(apply, job)?,
     }
-    for version in numbers_of_job(&apply.rows, Table::JobVersions, &job.name)? {
-        apply.rows.remove(Table::JobVersions, &job_key(&job.name, version))?;
-    }
-    apply.rows.remove(Table::Jobs, job.name.as_bytes())?;
+    JOB_VERSIONS.under(&job.name).clear(&mut apply.rows)?;
+    JOBS.remove(&mut apply.rows, &job.name)?;
     apply.found.subtract(&mut apply.head.jobs, 1, Subject::Job(job.name.clone()));
     note(apply, &job.name, "removed", "the job and its runs are forgotten".into())
 }

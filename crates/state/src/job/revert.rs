@@ -6,12 +6,11 @@ use cairn_model::proto::v1::rollout::Origin;
 use cairn_model::proto::v1::{Job, JobSpec, JobVersion, PutJob, PutJobReply, RevertJob, Rollout};
 use cairn_model::rules::service::release::{self, Target};
 use cairn_model::rules::service::{hook_command, is_alike};
-use cairn_model::table::{Read, Table};
-use prost::Message as _;
+use cairn_model::table::Read;
 
-use super::{all_of, find, note, put_because, spec, version, write};
-use crate::event::job_key;
+use super::{find, note, put_because, spec, version, write};
 use crate::machine::Apply;
+use crate::schema::{JOB_VERSIONS, JobKey};
 use crate::service;
 use crate::workflow::object;
 
@@ -20,7 +19,7 @@ pub(crate) fn revert_target(rows: &impl Read, request: &RevertJob) -> Result<Res
     let name = &request.name;
     let Some(job) = find(rows, name)? else { return Ok(Err(Reject::NotFound(format!("job {name}")))) };
     let is_service = spec(rows, &job)?.service.is_some();
-    let target = release::revert_target(&job, &all_of(rows, Table::JobVersions, name)?, request.version);
+    let target = release::revert_target(&job, &JOB_VERSIONS.under(name).values(rows)?, request.version);
     Ok(target.map_err(Reject::Conflict).and_then(|target| match is_service && target.spec.service.is_some() {
         true => Ok(target),
         false => Err(Reject::Conflict(format!(
@@ -64,10 +63,10 @@ pub(crate) fn revert(apply: &mut Apply<'_>, request: &RevertJob) -> Result<Resul
 
 /// Marks the versions of the release that a revert leaves.
 fn leave(apply: &mut Apply<'_>, job: &Job, left: &JobSpec) -> Result<(), Fault> {
-    for row in all_of::<JobVersion>(&apply.rows, Table::JobVersions, &job.name)? {
+    for row in JOB_VERSIONS.under(&job.name).values(&apply.rows)? {
         if !row.was_reverted && row.spec.as_ref().is_some_and(|spec| release::is_same(spec, left)) {
-            let key = job_key(&job.name, row.version);
-            apply.rows.put(Table::JobVersions, &key, &JobVersion { was_reverted: true, ..row }.encode_to_vec())?;
+            let key = JobKey { job: &job.name, number: row.version };
+            JOB_VERSIONS.put(&mut apply.rows, key, &JobVersion { was_reverted: true, ..row })?;
         }
     }
     Ok(())

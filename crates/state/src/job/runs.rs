@@ -7,15 +7,15 @@ use cairn_model::ids::TaskId;
 use cairn_model::limits::JOB_RUNS_KEPT;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{self, EnvVar, Job, JobRun, JobSpec, RunPhase, RunStep, Task, TaskPhase, TaskSpec};
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
-use prost::Message as _;
 
-use super::{all, all_of, find, note, past, remove_if_over, spec, version, write};
+use super::{all, find, note, past, remove_if_over, spec, version, write};
 use crate::damage::Subject;
-use crate::event::{job_key, numbers_of_job};
+use crate::event::numbers_of_job;
 use crate::machine::Apply;
-use crate::{calendar, format, service, table, task, workflow};
+use crate::schema::{JOB_RUNS, JobKey};
+use crate::{calendar, format, service, task, workflow};
 
 /// The variable in which a run of a schedule finds its time, in RFC 3339 and UTC.
 const SCHEDULED_TIME: &str = "CAIRN_SCHEDULED_TIME";
@@ -23,7 +23,7 @@ const SCHEDULED_TIME: &str = "CAIRN_SCHEDULED_TIME";
 const UNPLACEABLE_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) fn run_of(rows: &impl Read, job: &str, run: u64) -> Result<Option<JobRun>, Fault> {
-    table::find(rows, Table::JobRuns, &job_key(job, run))
+    JOB_RUNS.get(rows, JobKey { job, number: run })
 }
 
 /// Fills in the current phases of a run's tasks. The run's row is only updated when a task is created or ends.
@@ -37,12 +37,12 @@ pub(super) fn as_now(rows: &impl Read, mut run: JobRun) -> Result<JobRun, Fault>
 }
 
 fn write_run(apply: &mut Apply<'_>, job: &str, run: &JobRun) -> Result<(), Fault> {
-    apply.rows.put(Table::JobRuns, &job_key(job, run.run), &run.encode_to_vec())
+    JOB_RUNS.put(&mut apply.rows, JobKey { job, number: run.run }, run)
 }
 
 /// The runs of a job that have not ended.
 pub(crate) fn live(rows: &impl Read, job: &str) -> Result<Vec<JobRun>, Fault> {
-    let mut runs: Vec<JobRun> = all_of(rows, Table::JobRuns, job)?;
+    let mut runs = JOB_RUNS.under(job).values(rows)?;
     runs.retain(|run| run.phase() == RunPhase::Running);
     Ok(runs)
 }
@@ -66,7 +66,7 @@ pub(super) fn begin(
     note(apply, &job.name, "began", format!("run {}", run.run))?;
     go_on(apply, &job.name, spec, &mut run)?;
     write_run(apply, &job.name, &run)?;
-    let numbers = numbers_of_job(&apply.rows, Table::JobRuns, &job.name)?;
+    let numbers = numbers_of_job(&apply.rows, JOB_RUNS, &job.name)?;
     for old in &numbers[..numbers.len().saturating_sub(JOB_RUNS_KEPT as usize)] {
         let ended = run_of(&apply.rows, &job.name, *old)?.filter(|run| run.phase() != RunPhase::Running);
         if let Some(old) = ended {
@@ -80,7 +80,7 @@ pub(super) fn forget_run(apply: &mut Apply<'_>, job: &str, run: &JobRun) -> Resu
     for step in run.steps.iter().filter(|step| step.task > 0) {
         task::forget(apply, TaskId(step.task))?;
     }
-    apply.rows.remove(Table::JobRuns, &job_key(job, run.run)).map(|_| ())
+    JOB_RUNS.remove(&mut apply.rows, JobKey { job, number: run.run }).map(|_| ())
 }
 
 /// Whether a step counts as failed; `None` if it has not ended.
@@ -232,7 +232,7 @@ fn may_have_started(task: &Task) -> bool {
 
 /// The phase of the newest run that has succeeded or failed.
 pub(super) fn last_result(rows: &impl Read, job: &Job) -> Result<RunPhase, Fault> {
-    for number in numbers_of_job(rows, Table::JobRuns, &job.name)?.into_iter().rev() {
+    for number in numbers_of_job(rows, JOB_RUNS, &job.name)?.into_iter().rev() {
         let phase = run_of(rows, &job.name, number)?.map(|run| run.phase());
         if let Some(phase @ (RunPhase::Succeeded | RunPhase::Failed)) = phase {
             return Ok(phase);
@@ -341,7 +341,7 @@ pub(crate) fn go_back(apply: &mut Apply<'_>, by: Duration) -> Result<(), Fault> 
     for mut job in all(&apply.rows)? {
         if apply.has(format::ROLLOUTS) {
             // Runs of earlier formats were not recorded there.
-            let runs = all_of::<JobRun>(&apply.rows, Table::JobRuns, &job.name)?;
+            let runs = JOB_RUNS.under(&job.name).values(&apply.rows)?;
             runs.iter().filter(|run| run.moment_ms > 0).for_each(|run| past::insert(&mut job.past, run.moment_ms));
             job.last_ms = job.last_ms.min(now);
         } else {

@@ -12,44 +12,10 @@ use cairn_model::limits::{PAGED_RANGES_KEPT, SELECT_KEYS_MAX};
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::rules::kv::bounds;
 use cairn_model::rules::{actor, publish};
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 use prost::Message;
 
-use crate::table::ALL;
-
-/// Where a version's row is: its revision, and its number among the changes of that revision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[repr(C, packed(4))] // without padding: a version takes 32 bytes
-pub struct Position {
-    /// The revision.
-    pub revision: u64,
-    /// Counted from 0.
-    pub number: u32,
-}
-
-/// Bytes of a row's key.
-const POSITION_BYTES: usize = 12;
-
-impl Position {
-    /// Encodes the position as a row key. Keys sort in the order of positions.
-    pub fn key(self) -> [u8; POSITION_BYTES] {
-        let mut key = [0; POSITION_BYTES];
-        key[..8].copy_from_slice(&self.revision.to_be_bytes());
-        key[8..].copy_from_slice(&self.number.to_be_bytes());
-        key
-    }
-
-    /// Decodes a row key.
-    ///
-    /// # Errors
-    /// The key has the wrong length.
-    pub fn of(key: &[u8]) -> Result<Self, Fault> {
-        let (revision, number) = key.split_at_checked(8).unwrap_or_default();
-        let what = || format!("read the position {key:?} of a key's version");
-        let revision = u64::from_be_bytes(revision.try_into().context(what)?);
-        Ok(Self { revision, number: u32::from_be_bytes(number.try_into().context(what)?) })
-    }
-}
+use crate::schema::{POSITION_BYTES, Position, VERSIONS};
 
 /// One version of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,9 +144,9 @@ impl KeyIndex {
     /// The database failed, or a row cannot be decoded.
     pub fn load(rows: &impl Read, compacted: u64) -> Result<Self, Fault> {
         let mut index = Self::compacted_upto(compacted);
-        rows.scan(Table::Versions, ALL, &mut |key, row| {
-            index.add_stored(&Stored::decode(key, row)?);
-            Ok(ControlFlow::Continue(()))
+        VERSIONS.all().for_each(rows, |row| {
+            index.add_stored(&Stored::decode(row.key_bytes(), row.value_bytes())?);
+            Ok(())
         })?;
         Ok(index)
     }

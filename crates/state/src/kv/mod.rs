@@ -25,7 +25,7 @@ pub use cairn_model::rules::kv::check::{
 pub use cairn_model::rules::kv::{NoAnswer, prefix_end};
 
 pub use self::index::KeyIndex;
-pub(crate) use self::index::{Position, Stored};
+pub(crate) use self::index::Stored;
 pub use self::read::{Change, Store};
 pub use self::write::is_sweeping;
 pub(crate) use self::write::{

@@ -2,11 +2,11 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 use std::sync::{RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
-use cairn_model::error::{Context, Fault, KvReject};
+use cairn_model::error::{Fault, KvReject};
 use cairn_model::limits::{LOOK_BYTES, TXN_OPERATIONS_CEILING};
 use cairn_model::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cairn_model::proto::etcdserverpb::request_op::Request;
@@ -15,12 +15,12 @@ use cairn_model::proto::etcdserverpb::{Compare, RequestOp, ResponseHeader, Respo
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1;
 use cairn_model::rules::kv::{NoAnswer, check};
-use cairn_model::table::{Read, Table};
-use prost::Message;
+use cairn_model::table::Read;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::index::{KeyIndex, Position, Version};
+use super::index::{KeyIndex, Version};
 use super::{header, signed};
+use crate::schema::{Position, VERSIONS};
 use crate::table::View;
 
 /// One change of a key.
@@ -117,10 +117,8 @@ impl<'a, R: Read> Store<'a, R> {
     }
 
     pub(super) fn row(&self, at: Position) -> Result<KeyValue, Fault> {
-        let row = self.rows.get(Table::Versions, &at.key())?;
-        let row =
-            row.ok_or_else(|| Fault::new(format!("the index knows a version at {at:?}, and there is no such row")))?;
-        KeyValue::decode(Bytes::from(row)).context(|| format!("decode the version at {at:?}"))
+        let row = VERSIONS.get(self.rows, at)?;
+        row.ok_or_else(|| Fault::new(format!("the index knows a version at {at:?}, and there is no such row")))
     }
 
     /// The newest revision.
@@ -182,18 +180,15 @@ impl<'a, R: Read> Store<'a, R> {
     /// The database failed.
     pub fn changes(&self, from: u64, changes_max: usize, bytes_max: usize) -> Result<(Vec<Change>, u64), Fault> {
         let (mut changes, mut bytes, mut last) = (Vec::<Change>::new(), 0, self.revision);
-        let start = Position { revision: from, number: 0 }.key().to_vec();
-        let range = (Bound::Included(start), Bound::Unbounded);
-        self.rows.scan(Table::Versions, range, &mut |key, row| {
-            let at = Position::of(key)?;
+        VERSIONS.all().from(Position { revision: from, number: 0 }).scan(self.rows, |row| {
+            let at = row.key()?;
             let before = changes.last().map_or(at.revision, |change| change.at.revision);
             if at.revision > before && (changes.len() >= changes_max || bytes >= bytes_max) {
                 last = before;
                 return Ok(ControlFlow::Break(()));
             }
-            bytes += row.len();
-            let now = KeyValue::decode(row).context(|| format!("decode the version at {at:?}"))?;
-            changes.push(Change { at, now });
+            bytes += row.value_bytes().len();
+            changes.push(Change { at, now: row.value()? });
             Ok(ControlFlow::Continue(()))
         })?;
         Ok((changes, last))
@@ -209,15 +204,14 @@ impl<'a, R: Read> Store<'a, R> {
         let seen = self.select((&[0], &[0]), self.compacted, usize::MAX)?.found;
         let seen: BTreeSet<Position> = seen.into_iter().map(|(_, at)| at).collect();
         let mut hash = Xxh3::new();
-        let end = Position { revision: revision + 1, number: 0 }.key().to_vec();
-        self.rows.scan(Table::Versions, (Bound::Unbounded, Bound::Excluded(end)), &mut |key, row| {
-            let at = Position::of(key)?;
+        VERSIONS.all().before(Position { revision: revision + 1, number: 0 }).for_each(self.rows, |row| {
+            let at = row.key()?;
             if at.revision > self.compacted || seen.contains(&at) {
-                hash.update(key);
-                hash.update(&(row.len() as u64).to_le_bytes());
-                hash.update(row);
+                hash.update(row.key_bytes());
+                hash.update(&(row.value_bytes().len() as u64).to_le_bytes());
+                hash.update(row.value_bytes());
             }
-            Ok(ControlFlow::Continue(()))
+            Ok(())
         })?;
         Ok((hash.digest() >> 32) as u32)
     }
@@ -266,7 +260,7 @@ impl<'a, R: Read> Store<'a, R> {
             if bytes > enough {
                 break;
             }
-            bytes += self.rows.get(Table::Versions, &at.key())?.map_or(0, |row| row.len() as u64);
+            bytes += VERSIONS.at(*at).value_len(self.rows)?.unwrap_or(0) as u64;
         }
         Ok(Weight { bytes, count: selection.count })
     }

@@ -14,17 +14,16 @@ use cairn_model::proto::etcdserverpb::{
 };
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1;
-use cairn_model::rules::kv;
-use cairn_model::rules::kv::{NoAnswer, check};
-use cairn_model::table::Table;
+use cairn_model::rules::kv::{self, NoAnswer, check};
 use prost::Message;
 
-use super::index::{KeyIndex, Position, Version};
+use super::index::{KeyIndex, Version};
 use super::range::wanted;
 use super::read::{Store, Weight, branch, inner, looks_into};
 use super::{header, is_within, signed};
 use crate::machine::Apply;
-use crate::table::Rows;
+use crate::schema::{Position, VERSIONS};
+use crate::table::{Encoded, Rows};
 use crate::{format, lease};
 
 /// A command's reply or reject, unless a fault occurs.
@@ -115,7 +114,7 @@ pub(crate) fn sweep(apply: &mut Apply<'_>, sweep: &v1::SweepVersions) -> Result<
         index.sweep_within(&from, apply.head.compacted, SWEEP_ROWS_MAX, SWEEP_KEYS_MAX, bytes_max)
     };
     for at in &swept.rows {
-        let removed = apply.rows.take(Table::Versions, &at.key())?;
+        let removed = VERSIONS.at(*at).take(&mut apply.rows)?;
         let len = removed.unwrap_or_else(|| panic!("the index knew a version at {at:?}, and there was no such row"));
         apply.index.write().expect("no code panics while it holds the index").note_removed(len);
     }
@@ -248,16 +247,17 @@ impl<'txn> Writer<'_, 'txn> {
         row: impl FnOnce(Option<Version>) -> KeyValue,
     ) -> Result<(), Fault> {
         let at = self.next();
-        let mut value = Vec::new();
+        let mut encoded = None;
         let mut index = self.index();
         index.add(key, lease, |before| {
             let row = KeyValue { mod_revision: signed(at.revision), ..row(before) };
-            value = row.encode_to_vec();
+            let value = encoded.insert(Encoded::new(&row).into_owned());
             Version::of(at, &row, value.len())
         });
+        let value = encoded.expect("the index asks for each version that it adds");
         index.note_written(value.len());
         drop(index);
-        self.apply.rows.put(Table::Versions, &at.key(), &value)?;
+        VERSIONS.at(at).put_encoded(&mut self.apply.rows, &value)?;
         self.changes += 1;
         Ok(())
     }

@@ -7,16 +7,15 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow::Continue;
 
 use cairn_model::error::{Fault, Reject};
-use cairn_model::ids::TaskId;
 use cairn_model::limits::SMALL_RUN_BYTES;
-use cairn_model::proto::v1::{Account, Run, WorkflowRow};
-use prost::Message;
+use cairn_model::proto::v1::{Account, Run};
 
 use super::DEFAULT;
 use super::store::{exceeded, quota_of};
-use crate::check::{Check, name_in, number_at};
+use crate::check::Check;
 use crate::machine::Apply;
-use crate::table::{self, ALL, Read, Table};
+use crate::schema::{Accounts, INPUTS, NAMESPACE_ACCOUNTS, RUNS, WORKFLOW_ACCOUNTS, WORKFLOWS};
+use crate::table::{Proto, Read, Slot, Table};
 use crate::{format, task, workflow};
 
 /// A change of the sums.
@@ -72,16 +71,8 @@ impl std::ops::Neg for Delta {
     }
 }
 
-fn name_key(name: &str) -> Vec<u8> {
-    [b"w", name.as_bytes()].concat()
-}
-
-fn namespace_key(namespace: &str) -> Vec<u8> {
-    [b"n", namespace.as_bytes()].concat()
-}
-
-fn read(rows: &impl Read, key: &[u8]) -> Result<Account, Fault> {
-    Ok(table::find(rows, Table::Accounts, key)?.unwrap_or_default())
+fn read(rows: &impl Read, accounts: Accounts, name: &str) -> Result<Account, Fault> {
+    Ok(accounts.get(rows, name)?.unwrap_or_default())
 }
 
 fn owner(name: &Account) -> &str {
@@ -89,27 +80,34 @@ fn owner(name: &Account) -> &str {
 }
 
 pub(crate) fn of_namespace(rows: &impl Read, namespace: &str) -> Result<Account, Fault> {
-    read(rows, &namespace_key(namespace))
+    read(rows, NAMESPACE_ACCOUNTS, namespace)
 }
 
 /// The namespace that a workflow or service counts against.
 pub(crate) fn namespace_of(rows: &impl Read, name: &str) -> Result<String, Fault> {
-    Ok(owner(&read(rows, &name_key(name))?).into())
+    Ok(owner(&read(rows, WORKFLOW_ACCOUNTS, name)?).into())
 }
 
 /// An empty account is kept only to say to whom an existing name belongs.
-fn is_kept(rows: &impl Read, key: &[u8], account: &Account) -> Result<bool, Fault> {
+fn is_kept(rows: &impl Read, name: &str, account: &Account) -> Result<bool, Fault> {
     Ok([account.runs, account.stored_bytes, account.input_bytes, account.ended_bytes] != [0; 4]
-        || !account.namespace.is_empty() && rows.get(Table::Workflows, &key[1..])?.is_some())
+        || !account.namespace.is_empty() && WORKFLOWS.contains(rows, name)?)
 }
 
-fn update(apply: &mut Apply<'_>, key: &[u8], change: impl FnOnce(&mut Account)) -> Result<Account, Fault> {
-    let mut account = read(&apply.rows, key)?;
+fn update(
+    apply: &mut Apply<'_>,
+    accounts: Accounts,
+    name: &str,
+    change: impl FnOnce(&mut Account),
+) -> Result<Account, Fault> {
+    let slot = accounts.at(name);
+    let mut account = slot.get(&apply.rows)?.unwrap_or_default();
     change(&mut account);
     if apply.has(format::CONTAINMENT) {
-        match is_kept(&apply.rows, key, &account)? {
-            true => apply.rows.put(Table::Accounts, key, &account.encode_to_vec())?,
-            false => drop(apply.rows.remove(Table::Accounts, key)?),
+        if is_kept(&apply.rows, name, &account)? {
+            slot.put(&mut apply.rows, &account)?;
+        } else {
+            slot.remove(&mut apply.rows)?;
         }
     }
     Ok(account)
@@ -117,21 +115,21 @@ fn update(apply: &mut Apply<'_>, key: &[u8], change: impl FnOnce(&mut Account)) 
 
 /// Changes the sums of a workflow or service, and those of its namespace.
 pub(crate) fn add(apply: &mut Apply<'_>, name: &str, delta: Delta) -> Result<(), Fault> {
-    let account = update(apply, &name_key(name), |it| delta.add_to(it))?;
+    let account = update(apply, WORKFLOW_ACCOUNTS, name, |it| delta.add_to(it))?;
     add_to_namespace(apply, owner(&account), delta)
 }
 
 pub(crate) fn add_to_namespace(apply: &mut Apply<'_>, namespace: &str, delta: Delta) -> Result<(), Fault> {
-    update(apply, &namespace_key(namespace), |it| delta.add_to(it)).map(drop)
+    update(apply, NAMESPACE_ACCOUNTS, namespace, |it| delta.add_to(it)).map(drop)
 }
 
 /// Moves a workflow or service to a namespace, with all that it has.
 pub(crate) fn assign(apply: &mut Apply<'_>, name: &str, namespace: &str) -> Result<(), Fault> {
-    let before = read(&apply.rows, &name_key(name))?;
+    let before = read(&apply.rows, WORKFLOW_ACCOUNTS, name)?;
     if owner(&before) == namespace {
         return Ok(());
     }
-    update(apply, &name_key(name), |it| it.namespace = namespace.into())?;
+    update(apply, WORKFLOW_ACCOUNTS, name, |it| it.namespace = namespace.into())?;
     add_to_namespace(apply, owner(&before), -Delta::all_of(&before))?;
     add_to_namespace(apply, namespace, Delta::all_of(&before))
 }
@@ -178,54 +176,63 @@ pub(crate) fn check(rows: &impl Read, name: &str, growth: Growth) -> Result<Resu
     Ok(Err(exceeded(&namespace, &what, "stored", wanted, bound.min(max))))
 }
 
+type AccountSlot = Slot<Proto<Account>>;
+
 /// All accounts, as they follow from the other tables.
-fn recount(rows: &impl Read) -> Result<Vec<(Vec<u8>, Account)>, Fault> {
+fn recount(rows: &impl Read) -> Result<Vec<(AccountSlot, Account)>, Fault> {
     let mut names = BTreeMap::<String, Account>::new();
-    rows.scan(Table::Accounts, table::prefix_range(b"w"), &mut |key, _| {
-        names.entry(name_in(&key[1..])).or_default().namespace = read(rows, key)?.namespace;
-        Ok(Continue(()))
+    WORKFLOW_ACCOUNTS.all().for_each(rows, |row| {
+        names.entry(row.key()?.into()).or_default().namespace = row.value()?.namespace;
+        Ok(())
     })?;
-    let mut all = BTreeMap::<Vec<u8>, Account>::new();
+    let mut namespaces = BTreeMap::<String, Account>::new();
     let mut count = |name: &str, delta: Delta| delta.add_to(names.entry(name.into()).or_default());
-    table::each(rows, Table::Runs, ALL, |run: Run| {
+    RUNS.all().each(rows, |run| {
         if !workflow::is_ended(&run) {
             count(&run.workflow, Delta::run(&run));
         } else if !run.charged_to.is_empty() {
-            Delta::bytes(run.bytes).ended().add_to(all.entry(namespace_key(&run.charged_to)).or_default());
+            Delta::bytes(run.bytes).ended().add_to(namespaces.entry(run.charged_to).or_default());
         }
         Ok(Continue(()))
     })?;
     workflow::object::each_object(rows, "", |name, _, size| count(name, Delta::bytes(size.bytes)))?;
     workflow::object::each_result(rows, |name, bytes| count(name, Delta::bytes(bytes)))?;
 
+    let mut of_workflows = Vec::new();
     for (name, account) in names {
-        if is_kept(rows, &name_key(&name), &account)? {
-            Delta::all_of(&account).add_to(all.entry(namespace_key(owner(&account))).or_default());
-            all.insert(name_key(&name), account);
+        if is_kept(rows, &name, &account)? {
+            Delta::all_of(&account).add_to(namespaces.entry(owner(&account).into()).or_default());
+            of_workflows.push((WORKFLOW_ACCOUNTS.at(&name), account));
         }
     }
-    rows.scan(Table::Inputs, ALL, &mut |id, input| {
-        let task = task::find(rows, TaskId(number_at(id, 0)))?.unwrap_or_default();
-        Delta::input(input.len() as u64).add_to(all.entry(namespace_key(super::of_task(&task))).or_default());
-        Ok(Continue(()))
+    INPUTS.all().for_each(rows, |input| {
+        let task = task::find(rows, input.key()?)?.unwrap_or_default();
+        let account = namespaces.entry(super::of_task(&task).into()).or_default();
+        Delta::input(input.value_bytes().len() as u64).add_to(account);
+        Ok(())
     })?;
-    Ok(all.into_iter().filter(|(_, account)| *account != Account::default()).collect())
+    let of_namespaces = namespaces.into_iter().map(|(name, account)| (NAMESPACE_ACCOUNTS.at(&name), account));
+    Ok(of_namespaces.chain(of_workflows).filter(|(_, account)| *account != Account::default()).collect())
 }
 
 /// Opens the accounts when format 8 begins. A hosted workflow gets its namespace when a host next registers.
 pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    for (key, account) in recount(&apply.rows)? {
-        apply.rows.put(Table::Accounts, &key, &account.encode_to_vec())?;
+    for (slot, account) in recount(&apply.rows)? {
+        slot.put(&mut apply.rows, &account)?;
     }
-    let names: Vec<WorkflowRow> = table::collect(&apply.rows, Table::Workflows, ALL)?;
-    names.iter().filter(|row| !row.namespace.is_empty()).try_for_each(|row| assign(apply, &row.name, &row.namespace))
+    for row in WORKFLOWS.all().values(&apply.rows)? {
+        if !row.namespace.is_empty() {
+            assign(apply, &row.name, &row.namespace)?;
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn check_rows(check: &mut Check<'_>) -> Result<(), Fault> {
     if check.head.format >= format::CONTAINMENT {
-        for (key, account) in recount(&check.rows)? {
-            check.expect(Table::Accounts, &key, &account.encode_to_vec())?;
+        for (slot, account) in recount(&check.rows)? {
+            check.expect(&slot, &account)?;
         }
     }
-    check.no_others(Table::Accounts, ALL)
+    check.no_others_in(Table::Accounts)
 }

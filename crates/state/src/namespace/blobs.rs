@@ -5,17 +5,16 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use cairn_model::error::{AuthReject, Fault, Reject};
-use cairn_model::ids::TaskId;
 use cairn_model::limits::{BLOB_RESERVATION, BLOB_RESERVATIONS_MAX};
-use cairn_model::proto::v1::{BlobReservation, File, Head, Job, Package, ReserveBlob, ReserveBlobReply};
+use cairn_model::proto::v1::{BlobReservation, File, Head, Job, ReserveBlob, ReserveBlobReply};
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::{package, vm};
 use cairn_model::time::ClusterTime;
-use prost::Message;
 
 use super::store::{deployed_by, exceeded, jobs_of, quota_of};
 use crate::machine::Apply;
-use crate::table::{self, ALL, Read, Table};
+use crate::schema::{BLOB_RESERVATIONS, BlobKey, PACKAGED};
+use crate::table::Read;
 use crate::{job, task, volume};
 
 /// Sizes by hash.
@@ -46,12 +45,8 @@ pub fn of_job(rows: &impl Read, job: &Job) -> Result<Vec<File>, Fault> {
     Ok(needed)
 }
 
-fn key(namespace: &str, hash: &str) -> Vec<u8> {
-    format!("{namespace}\0{hash}").into_bytes()
-}
-
 fn reservations(rows: &impl Read, namespace: &str) -> Result<Vec<BlobReservation>, Fault> {
-    table::collect(rows, Table::BlobReservations, table::prefix_range(&key(namespace, "")))
+    BLOB_RESERVATIONS.under(namespace).values(rows)
 }
 
 fn is_recent(head: &Head, row: &BlobReservation) -> bool {
@@ -61,12 +56,15 @@ fn is_recent(head: &Head, row: &BlobReservation) -> bool {
 /// The blobs that count. `is_enough` ends the search, so that the tasks of a batch do not each read all others.
 fn counted(head: &Head, rows: &impl Read, namespace: &str, is_enough: impl Fn(&Sizes) -> bool) -> Result<Sizes, Fault> {
     let mut sizes = Sizes::new();
-    rows.scan(Table::Packaged, ALL, &mut |id, _| {
-        let task = task::find(rows, TaskId(table::key_number(id)?))?.filter(|task| super::of_task(task) == namespace);
-        task.iter()
-            .filter_map(package::of)
-            .flat_map(Package::files)
-            .for_each(|file| insert(&mut sizes, &file.hash, file.bytes));
+    PACKAGED.all().scan(rows, |row| {
+        if let Some(task) = task::find(rows, row.key()?)?
+            && super::of_task(&task) == namespace
+            && let Some(package) = package::of(&task)
+        {
+            for file in package.files() {
+                insert(&mut sizes, &file.hash, file.bytes);
+            }
+        }
         Ok(if is_enough(&sizes) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
     if is_enough(&sizes) {
@@ -132,11 +130,11 @@ pub(crate) fn reserve(
         } else {
             let sizes = counted(&apply.head, &apply.rows, &namespace, |_| false)?;
             for row in earlier.iter().filter(|row| !sizes.contains_key(&row.hash)) {
-                apply.rows.remove(Table::BlobReservations, &key(&namespace, &row.hash))?;
+                BLOB_RESERVATIONS.remove(&mut apply.rows, BlobKey { namespace: &namespace, hash: &row.hash })?;
             }
             let bytes = sizes.get(&file.hash).map_or(file.bytes, |had| file.bytes.max(*had));
             let row = BlobReservation { hash: file.hash, bytes, at_ms: apply.head.cluster_time_ms };
-            apply.rows.put(Table::BlobReservations, &key(&namespace, &row.hash), &row.encode_to_vec())?;
+            BLOB_RESERVATIONS.put(&mut apply.rows, BlobKey { namespace: &namespace, hash: &row.hash }, &row)?;
             return Ok(Ok(ReserveBlobReply {}));
         }
     }
@@ -145,7 +143,5 @@ pub(crate) fn reserve(
 
 /// Drops the reservations of a deleted namespace.
 pub(super) fn forget(apply: &mut Apply<'_>, namespace: &str) -> Result<(), Fault> {
-    reservations(&apply.rows, namespace)?
-        .iter()
-        .try_for_each(|row| apply.rows.remove(Table::BlobReservations, &key(namespace, &row.hash)).map(drop))
+    BLOB_RESERVATIONS.under(namespace).clear(&mut apply.rows).map(drop)
 }

@@ -20,25 +20,22 @@ pub(crate) mod store;
 use std::ops::ControlFlow;
 
 use cairn_model::error::{Fault, Reject};
-use cairn_model::ids::TaskId;
 use cairn_model::limits::NAMESPACES_MAX;
-use cairn_model::proto::v1::Head;
-use cairn_model::proto::v1::{ListNamespacesReply, Namespace, NamespaceGrant, NamespacePermission, NamespaceStatus};
+use cairn_model::proto::v1::{
+    Head, ListNamespacesReply, Namespace, NamespaceGrant, NamespacePermission, NamespaceStatus,
+};
 use cairn_model::rules::auth::Rights;
-pub(crate) use cairn_model::rules::namespace::flat;
 use cairn_model::rules::namespace::quota::STORE_DEFAULT;
 use cairn_model::rules::namespace::uid;
 pub use cairn_model::rules::namespace::{DEFAULT, of, of_task, qualify};
-pub(crate) use cairn_model::rules::namespace::{check_prefix, split};
-use cairn_model::table::{Read, Table};
-use prost::Message as _;
+pub(crate) use cairn_model::rules::namespace::{check_prefix, flat, split};
+use cairn_model::table::Read;
 
 pub(crate) use self::quota::{count_all_tasks, count_task};
-use crate::auth::Auth;
-use crate::format;
+use crate::auth::{self, Auth};
 use crate::machine::Apply;
-use crate::table::ALL;
-use crate::{auth, job, network, publish, table, task, volume, workflow};
+use crate::schema::{NAMESPACE_ROWS, TASK_NAMES};
+use crate::{format, job, network, publish, task, volume, workflow};
 
 /// The namespace that a volume was created in.
 pub fn of_volume(name: &str) -> &str {
@@ -47,7 +44,7 @@ pub fn of_volume(name: &str) -> &str {
 
 /// Reads a namespace; `default` exists even without a stored row.
 pub fn find(rows: &impl Read, name: &str) -> Result<Option<Namespace>, Fault> {
-    let row = table::find(rows, Table::Namespaces, name.as_bytes())?;
+    let row = NAMESPACE_ROWS.get(rows, name)?;
     Ok(row.or_else(|| (name == DEFAULT).then(|| Namespace::new(DEFAULT))))
 }
 
@@ -58,7 +55,7 @@ pub fn not_found(name: &str) -> Reject {
 
 /// All namespaces, `default` first.
 fn all(rows: &impl Read) -> Result<Vec<Namespace>, Fault> {
-    let others = table::collect::<Namespace>(rows, Table::Namespaces, ALL)?.into_iter();
+    let others = NAMESPACE_ROWS.all().values(rows)?.into_iter();
     Ok(find(rows, DEFAULT)?.into_iter().chain(others.filter(|row| row.name != DEFAULT)).collect())
 }
 
@@ -125,7 +122,7 @@ pub(crate) fn create(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<()
     }
     let store_quota = apply.has(format::CONTAINMENT).then(|| row.store_quota.unwrap_or(STORE_DEFAULT));
     let row = Namespace { store_quota, ..row.clone() };
-    apply.rows.put(Table::Namespaces, name.as_bytes(), &row.encode_to_vec()).map(Ok)
+    NAMESPACE_ROWS.put(&mut apply.rows, name, &row).map(Ok)
 }
 
 pub(crate) fn update(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<(), Reject>, Fault> {
@@ -133,14 +130,14 @@ pub(crate) fn update(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<()
     // A released command line drops this field from the row that it has read.
     let store_quota = row.store_quota.or(before.store_quota);
     let row = Namespace { store_quota, ..row.clone() };
-    apply.rows.put(Table::Namespaces, row.name.as_bytes(), &row.encode_to_vec()).map(Ok)
+    NAMESPACE_ROWS.put(&mut apply.rows, &row.name, &row).map(Ok)
 }
 
 /// The name of one of a namespace's tasks that have not ended.
 fn live_task(rows: &impl Read, namespace: &str) -> Result<Option<String>, Fault> {
     let mut found = None;
-    rows.scan(Table::TaskNames, table::prefix_range(format!("{namespace}:").as_bytes()), &mut |_, id| {
-        let task = task::find(rows, TaskId(table::key_number(id)?))?.filter(|task| !task::is_ended(task));
+    TASK_NAMES.starting_with(&format!("{namespace}:")).each(rows, |id| {
+        let task = task::find(rows, id)?.filter(|task| !task::is_ended(task));
         found = task.map(|task| task::name(&task).to_owned());
         Ok(if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
@@ -170,7 +167,7 @@ pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Rej
         // A new namespace of this name would inherit them.
         format!("has objects or runs of {it}; first: cairn object delete --all {it}; cairn workflow delete --all {it}")
     } else {
-        apply.rows.remove(Table::Namespaces, name.as_bytes())?;
+        NAMESPACE_ROWS.remove(&mut apply.rows, name)?;
         blobs::forget(apply, name)?;
         network::containers::on_namespace_deleted(apply, name)?;
         return auth::forget_namespace(apply, name).map(Ok);

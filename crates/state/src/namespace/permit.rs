@@ -2,19 +2,16 @@
 
 use cairn_model::error::{AuthReject, Fault, Reject};
 use cairn_model::ids::TaskId;
-use cairn_model::proto::v1::Head;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::control_job::Verb;
 use cairn_model::proto::v1::health_check::Way;
-use cairn_model::proto::v1::{JobSpec, Namespace, NamespacePermission, Package, TaskOptions, TaskSpec};
+use cairn_model::proto::v1::{Head, JobSpec, Namespace, NamespacePermission, Package, TaskOptions, TaskSpec};
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::kv::prefix_end;
-use cairn_model::rules::namespace;
-use cairn_model::rules::namespace::{DEFAULT, PROCESS, invalid};
+use cairn_model::rules::namespace::{self, DEFAULT, PROCESS, invalid};
 use cairn_model::table::Read;
 
-use super::{blobs, store};
-use super::{not_found, quota};
+use super::{blobs, not_found, quota, store};
 use crate::auth::Auth;
 use crate::{job, publish, task, vm, volume, workflow};
 

@@ -6,17 +6,14 @@ use std::collections::BTreeMap;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::error_text::RAISE_QUOTA;
-use cairn_model::proto::v1::Head;
-use cairn_model::proto::v1::{Guest, Job, JobSpec, Namespace, Resources, Task, TaskSpec, Usage, Worker};
-use cairn_model::rules::namespace;
-use cairn_model::rules::namespace::DEFAULT;
-use cairn_model::rules::namespace::invalid;
+use cairn_model::proto::v1::{Guest, Head, Job, JobSpec, Namespace, Resources, Task, TaskSpec, Usage, Worker};
 use cairn_model::rules::namespace::quota::{Dimension, limits};
-use cairn_model::table::{Read, Table};
-use prost::Message as _;
+use cairn_model::rules::namespace::{self, DEFAULT, invalid};
+use cairn_model::table::Read;
 
 use crate::machine::Apply;
-use crate::{format, job, scheduling, service, table, task, vm, volume, worker};
+use crate::schema::TASK_USAGE;
+use crate::{format, job, scheduling, service, task, vm, volume, worker};
 
 /// An amount in each of [`DIMENSIONS`].
 #[derive(Clone, Copy, Default)]
@@ -158,7 +155,7 @@ fn amounts(head: &Head, rows: &impl Read, only: Option<&str>) -> Result<BTreeMap
 
 /// What a namespace's live tasks use that belong to no job.
 fn of_tasks(rows: &impl Read, namespace: &str) -> Result<Amounts, Fault> {
-    let row: Usage = table::find(rows, Table::TaskUsage, namespace.as_bytes())?.unwrap_or_default();
+    let row: Usage = TASK_USAGE.get(rows, namespace)?.unwrap_or_default();
     Ok(Amounts([row.cpu_milli, row.memory_bytes, row.disk_bytes, row.instances, row.vms]))
 }
 
@@ -191,8 +188,8 @@ pub(crate) fn count_all_tasks(apply: &mut Apply<'_>) -> Result<(), Fault> {
 
 fn write_usage(apply: &mut Apply<'_>, namespace: &str, sum: Amounts) -> Result<(), Fault> {
     match sum.usage() {
-        Usage { instances: 0, .. } => apply.rows.remove(Table::TaskUsage, namespace.as_bytes()).map(drop),
-        usage => apply.rows.put(Table::TaskUsage, namespace.as_bytes(), &usage.encode_to_vec()),
+        Usage { instances: 0, .. } => TASK_USAGE.remove(&mut apply.rows, namespace).map(drop),
+        usage => TASK_USAGE.put(&mut apply.rows, namespace, &usage),
     }
 }
 

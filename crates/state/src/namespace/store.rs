@@ -12,7 +12,8 @@ use cairn_model::rules::service::owns_volume;
 
 use super::{DEFAULT, account, blobs, quota};
 use crate::machine::Apply;
-use crate::table::{self, Read, Table};
+use crate::schema::JOBS;
+use crate::table::Read;
 use crate::{job, task, volume};
 
 type Verdict = Result<Result<(), Reject>, Fault>;
@@ -30,8 +31,8 @@ pub(crate) fn exceeded(namespace: &str, what: &str, option: &str, wanted: u64, l
 }
 
 pub(super) fn jobs_of(rows: &impl Read, namespace: &str) -> Result<Vec<Job>, Fault> {
-    let range = if namespace == DEFAULT { table::ALL } else { table::prefix_range(format!("{namespace}:").as_bytes()) };
-    let jobs: Vec<Job> = table::collect(rows, Table::Jobs, range)?;
+    let range = if namespace == DEFAULT { JOBS.all() } else { JOBS.starting_with(&format!("{namespace}:")) };
+    let jobs = range.values(rows)?;
     Ok(jobs.into_iter().filter(|job| super::of(&job.name) == namespace).collect())
 }
 

@@ -15,13 +15,14 @@ use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{Endpoint, JobSpec, MemberRole, Network, NetworkService, NetworkSpec, Task};
 use cairn_model::rules::network::container::{of, standing};
 use cairn_model::rules::network::pool::overlap;
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 use ipnet::Ipv4Net;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{all, draw_id, find, write};
 use crate::machine::Apply;
+use crate::schema::NETWORKS;
 use crate::{member, namespace, service, task};
 
 /// Where the ranges of new networks come from. The defaults of Docker, Podman and Kubernetes lie elsewhere.
@@ -114,7 +115,7 @@ pub(crate) fn on_removed(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> 
 
 pub(crate) fn on_namespace_deleted(apply: &mut Apply<'_>, namespace: &str) -> Result<(), Fault> {
     let Some(network) = of_namespace(&apply.rows, namespace)? else { return Ok(()) };
-    apply.rows.remove(Table::Networks, network.name().as_bytes()).map(drop)
+    NETWORKS.remove(&mut apply.rows, network.name()).map(drop)
 }
 
 /// Gives a new attempt its address. Addresses rotate, because a worker that is cut off still sends to former ones.

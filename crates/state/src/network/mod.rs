@@ -22,14 +22,14 @@ use cairn_model::proto::v1::{
 use cairn_model::rules::network::pool::overlap;
 pub use cairn_model::rules::network::{FEATURE, container, interface};
 use cairn_model::rules::network::{check, check_spec};
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 use ipnet::Ipv4Net;
-use prost::Message;
 
 use crate::feed::Change;
 use crate::machine::Apply;
+use crate::schema::NETWORKS;
 use crate::table::View;
-use crate::{kv, member, namespace, table};
+use crate::{kv, member, namespace};
 
 /// Other users of VXLAN on a worker tend to count their identifiers from 1 or 4096.
 const FIRST_ID: u32 = 0xc0_0000;
@@ -45,12 +45,12 @@ fn dns_prefix(network: &str) -> String {
 }
 
 fn find(rows: &impl Read, name: &str) -> Result<Option<Network>, Fault> {
-    if name.is_empty() { Ok(None) } else { table::find(rows, Table::Networks, name.as_bytes()) }
+    if name.is_empty() { Ok(None) } else { NETWORKS.get(rows, name) }
 }
 
 /// Reads the networks of all namespaces, without a permission check.
 pub fn all(rows: &impl Read) -> Result<Vec<Network>, Fault> {
-    table::collect(rows, Table::Networks, table::ALL)
+    NETWORKS.all().values(rows)
 }
 
 /// Where the other guests of a worker's networks are.
@@ -86,7 +86,7 @@ fn guests(network: &Network) -> impl Iterator<Item = (NodeId, u32)> {
 fn write(apply: &mut Apply<'_>, network: &Network) -> Result<(), Fault> {
     let workers: BTreeSet<NodeId> = guests(network).map(|(worker, _)| worker).collect();
     apply.changes.extend(workers.into_iter().map(Change::Orders));
-    apply.rows.put(Table::Networks, network.name().as_bytes(), &network.encode_to_vec())
+    NETWORKS.put(&mut apply.rows, network.name(), network)
 }
 
 /// A name server of a network that lies in another's range, where its guests cannot reach it.
@@ -184,5 +184,5 @@ fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Reject>, Fault
             format!("network {name} is in use by {user}, until that is removed; see: cairn network status {name}");
         return Ok(Err(Reject::Conflict(why)));
     }
-    apply.rows.remove(Table::Networks, name.as_bytes()).map(|_| Ok(()))
+    NETWORKS.remove(&mut apply.rows, name).map(|_| Ok(()))
 }

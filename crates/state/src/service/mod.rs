@@ -37,24 +37,22 @@ pub(crate) use cairn_model::rules::service::spec::{check_change, volume_names};
 pub use cairn_model::rules::service::spec::{is_alike, is_needed, program_of, restart_after};
 pub use cairn_model::rules::service::{PORT_TAKEN, awaits_promotion, instance_of, lasts, wanted};
 use cairn_model::rules::task::name;
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 
-pub(crate) use self::change::change;
 pub use self::change::prototype;
-pub(crate) use self::change::unplaced;
+pub(crate) use self::change::{change, unplaced};
 pub use self::reports::{is_awaited, silent_from};
 pub(crate) use self::reports::{on_heard, report_away, report_health};
 pub(crate) use self::reserve::{release as release_reserves, widen as widen_reserve};
-pub use self::rollout::hook;
-pub use self::rollout::is_retreat;
 pub(crate) use self::rollout::{
     ask, drop_obsolete_hook, is_obsolete_hook, on_hook_ended, on_started, rollback_target, unguarded,
 };
+pub use self::rollout::{hook, is_retreat};
 use crate::damage::Subject;
-use crate::event::job_prefix;
 use crate::machine::Apply;
-use crate::table::number_key;
-use crate::{calendar, event, format, job, network, publish, room, table, task, vm};
+use crate::schema::{INSTANCES, InstanceKey};
+use crate::table::Range;
+use crate::{calendar, event, format, job, network, publish, room, task, vm};
 
 /// Whether an instance has a volume, with which it stays.
 pub fn has_volume(task: &Task) -> bool {
@@ -91,15 +89,7 @@ pub(crate) fn in_place(rows: &impl Read, job: &str, place: u32) -> Result<Vec<Ta
     Listed::of_place(rows, job, place)?.tasks_besides(rows, None)
 }
 
-fn place_prefix(job: &str, place: u32) -> Vec<u8> {
-    [&job_prefix(job)[..], &number_key(place.into())].concat()
-}
-
-pub(crate) fn key(job: &str, place: u32, id: u64) -> Vec<u8> {
-    [&place_prefix(job, place)[..], &number_key(id)].concat()
-}
-
-/// Rows of [`Table::Instances`].
+/// Rows of [`INSTANCES`].
 #[derive(Default)]
 struct Listed {
     ids: Vec<u64>,
@@ -109,18 +99,17 @@ struct Listed {
 
 impl Listed {
     fn of_place(rows: &impl Read, job: &str, place: u32) -> Result<Self, Fault> {
-        Self::read(rows, job, &place_prefix(job, place))
+        Self::read(rows, INSTANCES.starting_with(InstanceKey::of_place(job, place)))
     }
 
-    fn read(rows: &impl Read, job: &str, prefix: &[u8]) -> Result<Self, Fault> {
+    fn read(rows: &impl Read, range: Range<InstanceKey<'static>, ()>) -> Result<Self, Fault> {
         let mut listed = Self::default();
-        rows.scan(Table::Instances, table::prefix_range(prefix), &mut |key, _| {
-            match key[job.len() + 1..].as_chunks() {
-                ([_place, id], []) => listed.ids.push(u64::from_be_bytes(*id)),
-                ([_place], []) => listed.is_published = true,
-                _ => {}
+        range.for_each(rows, |row| {
+            match row.key()?.task {
+                Some(id) => listed.ids.push(id.0),
+                None => listed.is_published = true,
             }
-            Ok(std::ops::ControlFlow::Continue(()))
+            Ok(())
         })?;
         Ok(listed)
     }
@@ -142,7 +131,7 @@ impl Listed {
 /// # Errors
 /// The database failed.
 pub fn instances(rows: &impl Read, job: &str) -> Result<Vec<Task>, Fault> {
-    Listed::read(rows, job, &job_prefix(job))?.tasks_besides(rows, None)
+    Listed::read(rows, INSTANCES.under(job))?.tasks_besides(rows, None)
 }
 
 /// Like [`instances`], without their commands, variables, templates and packages, which may be large.
@@ -207,7 +196,7 @@ pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
     network::containers::on_changed(apply, task)?;
     let listed = Listed::of_place(&apply.rows, &task.job, instance.place)?;
     if !listed.ids.contains(&task.id) {
-        apply.rows.put(Table::Instances, &key(&task.job, instance.place, task.id), &[])?;
+        INSTANCES.put(&mut apply.rows, InstanceKey::of_task(task, instance.place), &())?;
     }
     let Some(mut job) = job::find(&apply.rows, &task.job)? else {
         apply.found.report(task, "it has an instance, and no row");
@@ -260,10 +249,11 @@ fn sync(
         if apply.has(format::RELEASES) {
             job.published_ms = apply.head.cluster_time_ms;
         }
-        let row = place_prefix(&job.name, place);
-        match is {
-            true => apply.rows.put(Table::Instances, &row, &[])?,
-            false => apply.rows.remove(Table::Instances, &row).map(|_| ())?,
+        let key = InstanceKey::of_place(&job.name, place);
+        if is {
+            INSTANCES.put(&mut apply.rows, key, &())?;
+        } else {
+            INSTANCES.remove(&mut apply.rows, key)?;
         }
     }
     job.published = others + u64::from(is);
@@ -272,7 +262,7 @@ fn sync(
 
 fn forget(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     let place = task.instance.as_ref().map_or(0, |instance| instance.place);
-    apply.rows.remove(Table::Instances, &key(&task.job, place, task.id))?;
+    INSTANCES.remove(&mut apply.rows, InstanceKey::of_task(task, place))?;
     task::forget(apply, TaskId(task.id))
 }
 

@@ -10,14 +10,13 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::service::rollout::is_open;
 use cairn_model::rules::service::{hook_command, is_alike, release};
-use cairn_model::table::{Read, Table};
-use prost::Message as _;
+use cairn_model::table::Read;
 
 use super::{instances, on_put, reserve};
-use crate::event::job_key;
 use crate::machine::Apply;
+use crate::schema::{JOB_VERSIONS, JobKey};
 use crate::workflow::object;
-use crate::{format, job, table, task};
+use crate::{format, job, task};
 
 /// The most that a hook reserves. It runs beside the old instances, which may leave no room for another of their size.
 const HOOK_RESOURCES: Resources = Resources { cpu_milli: 100, memory_bytes: 64 << 20, disk_bytes: 0 };
@@ -200,9 +199,10 @@ pub(crate) fn on_hook_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fa
 pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fault> {
     if apply.has(format::ROLLOUTS) {
         // The version before may have become good in an earlier format.
-        for key in [job.good_version, job.version].map(|version| job_key(&job.name, version)) {
-            if let Some(row) = table::find::<JobVersion>(&apply.rows, Table::JobVersions, &key)? {
-                apply.rows.put(Table::JobVersions, &key, &JobVersion { was_good: true, ..row }.encode_to_vec())?;
+        for number in [job.good_version, job.version] {
+            let key = JobKey { job: &job.name, number };
+            if let Some(row) = JOB_VERSIONS.get(&apply.rows, key)? {
+                JOB_VERSIONS.put(&mut apply.rows, key, &JobVersion { was_good: true, ..row })?;
             }
         }
         if let Some(rollout) = &mut job.rollout {

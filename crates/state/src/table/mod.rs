@@ -5,9 +5,14 @@
 //! the order of changes, so a state rebuilt from a snapshot has the digest of the one that was replayed.
 
 mod buffer;
+mod key;
+mod range;
 mod rows;
 #[cfg(test)]
 mod tests;
+mod typed;
+mod untyped;
+mod value;
 mod view;
 
 use std::ops::{Bound, ControlFlow};
@@ -15,62 +20,22 @@ use std::ops::{Bound, ControlFlow};
 use cairn_model::error::{Context, Fault};
 use cairn_model::table::TABLES as EVERY_TABLE;
 pub use cairn_model::table::{EachRow, KeyRange, Read, Table, prefix_range};
-use prost::Message;
 use redb::ReadableTable;
 use xxhash_rust::xxh3::Xxh3;
 
+pub use self::key::Key;
+pub(crate) use self::key::{Compound, Decode, Encode, KeyBytes, key};
+pub use self::range::Range;
+pub(crate) use self::range::{OwnedRow, Row};
 pub use self::rows::Rows;
 pub(crate) use self::rows::make_tables;
+pub use self::typed::TableOf;
+pub(crate) use self::typed::{Encoded, Slot, row_name};
+pub use self::untyped::{TABLES, each, find, key_number, number_key};
+pub use self::value::Proto;
+pub(crate) use self::value::{Codec, Malformed, Plain};
 pub(crate) use self::view::Layers;
 pub use self::view::View;
-
-/// The tables of format 7, in the order of their numbers. Its length is part of the released type.
-pub const TABLES: [Table; 52] = *EVERY_TABLE.first_chunk().expect("tables are only added");
-
-/// The message in a row, if the row exists.
-///
-/// # Errors
-/// The database failed, or the row cannot be decoded.
-pub fn find<M: Message + Default>(rows: &impl Read, table: Table, key: &[u8]) -> Result<Option<M>, Fault> {
-    let row = rows.get(table, key)?;
-    row.map(|row| M::decode(&*row).context(|| failed("decode a row of", table))).transpose()
-}
-
-/// Calls `each` for the messages in a range of rows, in the order of their keys, until it breaks.
-///
-/// # Errors
-/// The database failed, a row cannot be decoded, or `each` failed.
-pub fn each<M: Message + Default>(
-    rows: &impl Read,
-    table: Table,
-    range: KeyRange,
-    mut each: impl FnMut(M) -> Result<ControlFlow<()>, Fault>,
-) -> Result<(), Fault> {
-    rows.scan(table, range, &mut |_, row| each(M::decode(row).context(|| failed("decode a row of", table))?))
-}
-
-/// All rows of a range, for tables with a small bound.
-pub(crate) fn collect<M: Message + Default>(rows: &impl Read, table: Table, range: KeyRange) -> Result<Vec<M>, Fault> {
-    let mut all = Vec::new();
-    each(rows, table, range, |row| {
-        all.push(row);
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(all)
-}
-
-/// Encodes a number as a key, big-endian so that keys sort numerically.
-pub fn number_key(number: u64) -> [u8; 8] {
-    number.to_be_bytes()
-}
-
-/// Decodes a key made by [`number_key`].
-///
-/// # Errors
-/// The key is not 8 bytes long.
-pub fn key_number(key: &[u8]) -> Result<u64, Fault> {
-    Ok(u64::from_be_bytes(key.try_into().context(|| "read a key that is a number".to_string())?))
-}
 
 /// All keys.
 pub const ALL: KeyRange = (Bound::Unbounded, Bound::Unbounded);

@@ -1,28 +1,24 @@
 //! The rows of tuples, their indexes and their counters, which change together.
-//!
-//! | key in `TupleIndexes` | value | for |
-//! |---|---|---|
-//! | `i`, space, 0, arity, depth, hash of the first `depth` fields, id | | matching, oldest first |
-//! | `d`, cluster time, id | space | the next deadline of a tuple: the end of its hold, or else its expiry |
-//! | `r`, number of the removal | key in `Tuples` | removed rows, in the order in which they are deleted |
-//! | `q`, space, 0, number of the removal | | the same for each space, from format 8 on |
-//! | `s`, space | [`TupleSpaceRow`] | bounds |
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
 use cairn_model::error::Fault;
 use cairn_model::limits::{SPACES_KEPT, TOKENS_BEYOND_A_COPY, TUPLES_BYTES_KEPT, TUPLES_KEPT};
 use cairn_model::proto::v1::{Head, PatternField, Tuple, TupleCounters, TupleField, TupleSpaceRow};
 use cairn_model::rules::tuple::pattern;
-use cairn_model::table::{KeyRange, Read, Table, prefix_range};
+use cairn_model::table::{Read, Table};
 use prost::Message as _;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::check::{Check, name_in};
+use crate::check::Check;
 use crate::format::TUPLE_QUEUES;
 use crate::machine::Apply;
-use crate::table::{self, Rows, key_number, number_key};
+use crate::schema::{
+    Bucket, DeadlineKey, MatchKey, SPACE_REMOVALS, SpaceKey, TUPLE_DEADLINES, TUPLE_MATCHES, TUPLE_REMOVALS,
+    TUPLE_SPACES, TUPLES, TupleName,
+};
+use crate::table::Rows;
 
 /// The leading fields that are indexed.
 const DEPTH_MAX: usize = 3;
@@ -36,63 +32,41 @@ fn counters_mut<'a>(apply: &'a mut Apply<'_>) -> &'a mut TupleCounters {
     apply.head.tuples.get_or_insert_default()
 }
 
-fn row_prefix(space: &str) -> Vec<u8> {
-    [space.as_bytes(), &[0]].concat()
-}
-
-fn with_id(prefix: &[u8], id: u64) -> Vec<u8> {
-    [prefix, &number_key(id)].concat()
-}
-
-/// The keys with a prefix, from an id on.
-fn from_id(prefix: &[u8], id: u64) -> KeyRange {
-    (Bound::Included(with_id(prefix, id)), prefix_range(prefix).1)
-}
-
-fn id_of(key: &[u8]) -> Result<u64, Fault> {
-    key_number(&key[key.len().saturating_sub(8)..])
-}
-
-fn index_prefix<'a>(space: &str, arity: usize, leading: impl Iterator<Item = &'a TupleField>) -> Vec<u8> {
-    let (mut hash, mut depth) = (Xxh3::new(), 0);
+/// The bucket of the tuples that have `arity` fields, and begin with these.
+fn bucket<'a, 'f>(space: &'a str, arity: usize, leading: impl Iterator<Item = &'f TupleField>) -> Bucket<'a> {
+    let mut hash = Xxh3::new();
+    let mut depth = 0;
     for field in leading.take(DEPTH_MAX) {
         hash.update(&field.encode_length_delimited_to_vec());
         depth += 1;
     }
-    [b"i", space.as_bytes(), &[0, arity as u8, depth], &number_key(hash.digest())].concat()
+    Bucket { space, arity: arity as u8, depth, hash: hash.digest() }
 }
 
-fn index_keys(space: &str, tuple: &Tuple) -> Vec<Vec<u8>> {
+/// A tuple is listed in one bucket for each number of leading fields that a pattern may give.
+fn match_keys<'a>(space: &'a str, tuple: &Tuple) -> impl Iterator<Item = MatchKey<'a>> {
     let arity = tuple.fields.len();
-    let key = |depth| with_id(&index_prefix(space, arity, tuple.fields[..depth].iter()), tuple.id);
-    (0..=arity.min(DEPTH_MAX)).map(key).collect()
+    let key = move |depth| MatchKey { bucket: bucket(space, arity, tuple.fields[..depth].iter()), tuple: tuple.id };
+    (0..=arity.min(DEPTH_MAX)).map(key)
 }
 
-fn deadline_key(tuple: &Tuple) -> Option<Vec<u8>> {
-    let at = [tuple.held_until_ms, tuple.expires_ms].into_iter().find(|at| *at > 0 && !tuple.is_removed)?;
-    Some(with_id(&with_id(b"d", at), tuple.id))
-}
-
-fn removals_prefix(space: &str) -> Vec<u8> {
-    [b"q", space.as_bytes(), &[0]].concat()
-}
-
-fn space_key(space: &str) -> Vec<u8> {
-    [b"s", space.as_bytes()].concat()
+fn deadline_key(tuple: &Tuple) -> Option<DeadlineKey> {
+    let at_ms = if tuple.held_until_ms > 0 { tuple.held_until_ms } else { tuple.expires_ms };
+    if at_ms == 0 || tuple.is_removed { None } else { Some(DeadlineKey { at_ms, tuple: tuple.id }) }
 }
 
 pub(super) fn find(rows: &impl Read, space: &str, id: u64) -> Result<Option<Tuple>, Fault> {
-    table::find(rows, Table::Tuples, &with_id(&row_prefix(space), id))
+    TUPLES.get(rows, SpaceKey { space, number: id })
 }
 
 /// A space's row; for one without tuples, the row that it would begin with.
 pub(super) fn space(head: &Head, rows: &impl Read, name: &str) -> Result<TupleSpaceRow, Fault> {
     let empty = || TupleSpaceRow { name: name.into(), forgotten: counters(head).forgotten, ..Default::default() };
-    Ok(table::find(rows, Table::TupleIndexes, &space_key(name))?.unwrap_or_else(empty))
+    Ok(TUPLE_SPACES.get(rows, name)?.unwrap_or_else(empty))
 }
 
 pub(super) fn spaces(rows: &impl Read) -> Result<Vec<TupleSpaceRow>, Fault> {
-    table::collect(rows, Table::TupleIndexes, prefix_range(b"s"))
+    TUPLE_SPACES.all().values(rows)
 }
 
 /// Visits the matches from an id on, oldest first. They may be held or expired.
@@ -102,9 +76,9 @@ pub(super) fn each_match(
     from: u64,
     mut each: impl FnMut(Tuple) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
-    let prefix = index_prefix(space, wanted.len(), wanted.iter().map_while(pattern::value));
-    rows.scan(Table::TupleIndexes, from_id(&prefix, from), &mut |key, _| {
-        let tuple = find(rows, space, id_of(key)?)?.ok_or_else(|| Fault::new("an indexed tuple has no row"))?;
+    let bucket = bucket(space, wanted.len(), wanted.iter().map_while(pattern::value));
+    TUPLE_MATCHES.under(bucket).from(MatchKey { bucket, tuple: from }).scan(rows, |row| {
+        let tuple = find(rows, space, row.key()?.tuple)?.ok_or_else(|| Fault::new("an indexed tuple has no row"))?;
         Ok(if pattern::matches(wanted, &tuple.fields) { each(tuple) } else { ControlFlow::Continue(()) })
     })
 }
@@ -116,17 +90,18 @@ pub(super) fn each_row(
     from: u64,
     mut each: impl FnMut(Tuple) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
-    table::each(rows, Table::Tuples, from_id(&row_prefix(space), from), |tuple| Ok(each(tuple)))
+    TUPLES.under(space).from(SpaceKey { space, number: from }).each(rows, |tuple| Ok(each(tuple)))
 }
 
 /// The spaces and ids of up to `most` tuples whose deadline is at or before `now`.
 pub(super) fn due(rows: &impl Read, now: u64, most: usize) -> Result<Vec<(String, u64)>, Fault> {
-    let range = (Bound::Included(b"d".to_vec()), Bound::Included(with_id(&with_id(b"d", now), u64::MAX)));
+    let range =
+        TUPLE_DEADLINES.between(DeadlineKey { at_ms: 0, tuple: 0 }, DeadlineKey { at_ms: now, tuple: u64::MAX });
     let mut due = Vec::new();
-    rows.scan(Table::TupleIndexes, range, &mut |key, space| {
-        due.push((String::from_utf8_lossy(space).into_owned(), id_of(key)?));
-        Ok(if due.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-    })?;
+    for row in range.take(rows, most)? {
+        let id = row.key()?.tuple;
+        due.push((row.value, id));
+    }
     Ok(due)
 }
 
@@ -138,11 +113,9 @@ fn change_space(apply: &mut Apply<'_>, name: &str, change: impl FnOnce(&mut Tupl
     counters.spaces = counters.spaces + u64::from(row.count > 0) - u64::from(had_tuples);
     if row.rows == 0 {
         counters.forgotten = counters.forgotten.max(row.forgotten);
+        return TUPLE_SPACES.remove(&mut apply.rows, name).map(drop);
     }
-    match row.rows {
-        0 => apply.rows.remove(Table::TupleIndexes, &space_key(name)).map(drop),
-        _ => apply.rows.put(Table::TupleIndexes, &space_key(name), &row.encode_to_vec()),
-    }
+    TUPLE_SPACES.put(&mut apply.rows, name, &row)
 }
 
 /// Adds a tuple, and returns its id.
@@ -151,7 +124,9 @@ pub(super) fn insert(apply: &mut Apply<'_>, space: &str, mut tuple: Tuple) -> Re
     counters.written += 1;
     counters.bytes += bytes;
     tuple.id = counters.written;
-    index_keys(space, &tuple).iter().try_for_each(|key| apply.rows.put(Table::TupleIndexes, key, &[]))?;
+    for key in match_keys(space, &tuple) {
+        TUPLE_MATCHES.put(&mut apply.rows, key, &())?;
+    }
     change_space(apply, space, |row| {
         (row.count, row.bytes, row.rows) = (row.count + 1, row.bytes + bytes, row.rows + 1)
     })?;
@@ -161,68 +136,68 @@ pub(super) fn insert(apply: &mut Apply<'_>, space: &str, mut tuple: Tuple) -> Re
 /// Stores a tuple whose times have changed.
 pub(super) fn update(apply: &mut Apply<'_>, space: &str, before: &Tuple, tuple: &Tuple) -> Result<(), Fault> {
     if let Some(key) = deadline_key(before) {
-        apply.rows.remove(Table::TupleIndexes, &key)?;
+        TUPLE_DEADLINES.remove(&mut apply.rows, key)?;
         counters_mut(apply).deadlines -= 1;
     }
     if let Some(key) = deadline_key(tuple) {
-        apply.rows.put(Table::TupleIndexes, &key, space.as_bytes())?;
+        TUPLE_DEADLINES.put(&mut apply.rows, key, space)?;
         counters_mut(apply).deadlines += 1;
     }
     counters_mut(apply).arrivals += u64::from(tuple.held_until_ms == 0 && !tuple.is_removed);
-    apply.rows.put(Table::Tuples, &with_id(&row_prefix(space), tuple.id), &tuple.encode_to_vec())
+    TUPLES.put(&mut apply.rows, SpaceKey { space, number: tuple.id }, tuple)
 }
 
 /// Takes a tuple out of its space. Its row stays for subscribers, until newer removals displace it.
 pub(super) fn remove(apply: &mut Apply<'_>, space: &str, tuple: &Tuple) -> Result<(), Fault> {
-    index_keys(space, tuple).iter().try_for_each(|key| apply.rows.remove(Table::TupleIndexes, key).map(drop))?;
+    for key in match_keys(space, tuple) {
+        TUPLE_MATCHES.remove(&mut apply.rows, key)?;
+    }
     update(apply, space, tuple, &Tuple { is_removed: true, ..tuple.clone() })?;
     let (bytes, counted) = (pattern::bytes(&tuple.fields), counters_mut(apply));
     counted.bytes -= bytes;
     counted.removed += 1;
     counted.removed_bytes += bytes;
     let removal = counted.removed;
-    let key = with_id(b"r", removal);
-    apply.rows.put(Table::TupleIndexes, &key, &with_id(&row_prefix(space), tuple.id))?;
+    TUPLE_REMOVALS.put(&mut apply.rows, removal, &TupleName { space: space.into(), id: tuple.id })?;
     change_space(apply, space, |row| (row.count, row.bytes) = (row.count - 1, row.bytes - bytes))?;
     let exceeds = |count, bytes, spaces| count > TUPLES_KEPT * spaces || bytes > TUPLES_BYTES_KEPT * spaces;
+    let unlisted = || Fault::new("removed tuples are counted, and none is listed");
     let mut spaces_kept = 1;
     if apply.has(TUPLE_QUEUES) {
         spaces_kept = SPACES_KEPT;
         list_removal(apply, space, removal, bytes)?;
         while self::space(&apply.head, &apply.rows, space).map(|it| exceeds(it.rows - it.count, it.removed_bytes, 1))? {
-            delete_oldest(apply, &removals_prefix(space))?;
+            let oldest = SPACE_REMOVALS.under(space).first(&apply.rows)?.ok_or_else(unlisted)?;
+            delete_removed(apply, oldest.key()?.number)?;
         }
     }
     while apply.head.tuples.is_some_and(|it| exceeds(it.removed - it.deleted, it.removed_bytes, spaces_kept)) {
-        delete_oldest(apply, b"r")?;
+        let oldest = TUPLE_REMOVALS.all().first(&apply.rows)?.ok_or_else(unlisted)?;
+        delete_removed(apply, oldest.key()?)?;
     }
     Ok(())
 }
 
 fn list_removal(apply: &mut Apply<'_>, space: &str, removal: u64, bytes: u64) -> Result<(), Fault> {
-    apply.rows.put(Table::TupleIndexes, &with_id(&removals_prefix(space), removal), &[])?;
+    SPACE_REMOVALS.put(&mut apply.rows, SpaceKey { space, number: removal }, &())?;
     change_space(apply, space, |row| row.removed_bytes += bytes)
 }
 
 /// The space and the row of a removal.
 fn of_removal(rows: &impl Read, removal: u64) -> Result<(String, Tuple), Fault> {
     let missing = || Fault::new(format!("removal {removal} of a tuple has no row"));
-    let key = rows.get(Table::TupleIndexes, &with_id(b"r", removal))?.ok_or_else(missing)?;
-    Ok((name_in(&key), table::find(rows, Table::Tuples, &key)?.ok_or_else(missing)?))
+    let TupleName { space, id } = TUPLE_REMOVALS.get(rows, removal)?.ok_or_else(missing)?;
+    let tuple = find(rows, &space, id)?.ok_or_else(missing)?;
+    Ok((space, tuple))
 }
 
-/// Deletes the row of the first removal that an index lists.
-fn delete_oldest(apply: &mut Apply<'_>, index: &[u8]) -> Result<(), Fault> {
-    let mut removal = 0;
-    apply.rows.scan(Table::TupleIndexes, prefix_range(index), &mut |key, _| {
-        removal = id_of(key)?;
-        Ok(ControlFlow::Break(()))
-    })?;
+/// Deletes the row of a removed tuple, by the number of its removal.
+fn delete_removed(apply: &mut Apply<'_>, removal: u64) -> Result<(), Fault> {
     let (space, tuple) = &of_removal(&apply.rows, removal)?;
-    apply.rows.remove(Table::TupleIndexes, &with_id(b"r", removal))?;
-    apply.rows.remove(Table::Tuples, &with_id(&row_prefix(space), tuple.id))?;
+    TUPLE_REMOVALS.remove(&mut apply.rows, removal)?;
+    TUPLES.remove(&mut apply.rows, SpaceKey { space, number: tuple.id })?;
     if apply.has(TUPLE_QUEUES) {
-        apply.rows.remove(Table::TupleIndexes, &with_id(&removals_prefix(space), removal))?;
+        SPACE_REMOVALS.remove(&mut apply.rows, SpaceKey { space, number: removal })?;
         change_space(apply, space, |row| row.removed_bytes -= pattern::bytes(&tuple.fields))?;
     } else {
         counters_mut(apply).forgotten = counters(&apply.head).forgotten.max(tuple.id);
@@ -274,19 +249,22 @@ pub(crate) fn on_restored(head: &mut Head, rows: &mut Rows<'_>, random: Option<u
             // No receipt could end its hold.
             let held_until_ms = if old.is_delayed { old.held_until_ms } else { old.held_until_ms.min(1) };
             let new = Tuple { id: id + skipped, held_until_ms, ..old.clone() };
-            for key in index_keys(space, &old).into_iter().chain(deadline_key(&old)) {
-                rows.remove(Table::TupleIndexes, &key)?;
+            for key in match_keys(space, &old) {
+                TUPLE_MATCHES.remove(rows, key)?;
             }
-            rows.remove(Table::Tuples, &with_id(&row_prefix(space), id))?;
-            index_keys(space, &new).iter().try_for_each(|key| rows.put(Table::TupleIndexes, key, &[]))?;
-            deadline_key(&new).iter().try_for_each(|key| rows.put(Table::TupleIndexes, key, space.as_bytes()))?;
-            rows.put(Table::Tuples, &with_id(&row_prefix(space), new.id), &new.encode_to_vec())?;
+            if let Some(key) = deadline_key(&old) {
+                TUPLE_DEADLINES.remove(rows, key)?;
+            }
+            TUPLES.remove(rows, SpaceKey { space, number: id })?;
+            for key in match_keys(space, &new) {
+                TUPLE_MATCHES.put(rows, key, &())?;
+            }
+            if let Some(key) = deadline_key(&new) {
+                TUPLE_DEADLINES.put(rows, key, space)?;
+            }
+            TUPLES.put(rows, SpaceKey { space, number: new.id }, &new)?;
         }
-        rows.put(
-            Table::TupleIndexes,
-            &space_key(space),
-            &TupleSpaceRow { forgotten: counters.written, ..row }.encode_to_vec(),
-        )?;
+        TUPLE_SPACES.at(space).put(rows, &TupleSpaceRow { forgotten: counters.written, ..row })?;
     }
     Ok(())
 }
@@ -297,10 +275,10 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     let has_queues = check.head.format >= TUPLE_QUEUES;
     let mut right = TupleCounters::default();
     let mut spaces = BTreeMap::<String, TupleSpaceRow>::new();
-    let rows = check.each(Table::Tuples, |check, key, tuple: Tuple| {
-        let name = name_in(key);
+    let rows = check.each(TUPLES, |check, stored, tuple| {
+        let name = stored.key()?.space;
         let bytes = pattern::bytes(&tuple.fields);
-        let space = spaces.entry(name.clone()).or_default();
+        let space = spaces.entry(name.into()).or_default();
         space.rows += 1;
         if tuple.is_removed {
             space.removed_bytes += if has_queues { bytes } else { 0 };
@@ -313,24 +291,21 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
         right.bytes += bytes;
         if let Some(key) = deadline_key(&tuple) {
             right.deadlines += 1;
-            check.expect(Table::TupleIndexes, &key, name.as_bytes())?;
+            check.expect(&TUPLE_DEADLINES.at(key), name)?;
         }
-        index_keys(&name, &tuple).iter().try_for_each(|key| check.expect(Table::TupleIndexes, key, &[]))
+        match_keys(name, &tuple).try_for_each(|key| check.expect(&TUPLE_MATCHES.at(key), &()))
     })?;
     for (name, row) in spaces {
         right.spaces += u64::from(row.count > 0);
         let forgotten = space(&check.head, &check.rows, &name)?.forgotten;
-        check.expect(
-            Table::TupleIndexes,
-            &space_key(&name),
-            &TupleSpaceRow { name, forgotten, ..row }.encode_to_vec(),
-        )?;
+        check.expect(&TUPLE_SPACES.at(&name), &TupleSpaceRow { name, forgotten, ..row })?;
     }
-    let removals = check.scan(Table::TupleIndexes, prefix_range(b"r"), |check, key, row| {
-        if table::find::<Tuple>(&check.rows, Table::Tuples, row)?.is_some_and(|tuple| tuple.is_removed) {
-            check.allow(Table::TupleIndexes, key);
+    let removals = check.scan(TUPLE_REMOVALS.all(), |check, row| {
+        let TupleName { space, id } = row.value()?;
+        if find(&check.rows, &space, id)?.is_some_and(|tuple| tuple.is_removed) {
+            check.allow(&row.slot());
             if has_queues {
-                check.expect(Table::TupleIndexes, &with_id(&removals_prefix(&name_in(row)), id_of(key)?), &[])?;
+                check.expect(&SPACE_REMOVALS.at(SpaceKey { space: &space, number: row.key()? }), &())?;
             }
         }
         Ok(())
@@ -343,5 +318,5 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     check.equal("tuples.bytes", found.bytes, right.bytes);
     check.equal("tuples.spaces", found.spaces, right.spaces);
     check.equal("tuples.deadlines", found.deadlines, right.deadlines);
-    check.no_others(Table::TupleIndexes, table::ALL)
+    check.no_others_in(Table::TupleIndexes)
 }

@@ -4,9 +4,8 @@
 //! says so. Every discard names a generation, and spares a newer copy.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 
-use cairn_model::error::{Context, Fault, Reject};
+use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::limits::COPIES_LISTED_MAX;
 use cairn_model::proto::v1::volume_order::Verb;
@@ -16,14 +15,13 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::volume::check_name;
 use cairn_model::rules::volume::copies::{check_report, inventory_hash};
-use cairn_model::table::{Read, Table};
-use prost::Message;
+use cairn_model::table::Read;
 
 use super::{all, borrow, drain, find, find_any, is_stranded, orders, places, settle};
 use crate::feed::Change;
 use crate::machine::Apply;
-use crate::table::{key_number, number_key};
-use crate::{format, job, member, namespace, service, table, task, worker};
+use crate::schema::{INVENTORIES, VOLUME_WORK};
+use crate::{format, job, member, namespace, service, task, worker};
 
 pub(super) fn understands(rows: &impl Read, worker: u64) -> Result<bool, Fault> {
     Ok(worker::find(rows, NodeId(worker))?.is_some_and(|worker| worker.understands >= task::VOLUMES))
@@ -31,17 +29,14 @@ pub(super) fn understands(rows: &impl Read, worker: u64) -> Result<bool, Fault> 
 
 /// The copies on all workers that are members.
 fn everywhere(rows: &impl Read) -> Result<Vec<(u64, VolumeCopy)>, Fault> {
-    let mut inventories = Vec::new();
-    rows.scan(Table::Inventories, table::ALL, &mut |key, row| {
-        inventories.push((key_number(key)?, Inventory::decode(row).context(|| "decode an inventory".into())?));
-        Ok(ControlFlow::Continue(()))
-    })?;
     let mut copies = Vec::new();
-    for (worker, inventory) in inventories {
-        if member::is_live(rows, NodeId(worker))? {
-            copies.extend(inventory.copies.into_iter().map(|copy| (worker, copy)));
+    INVENTORIES.all().for_each(rows, |row| {
+        let worker = row.key()?;
+        if member::is_live(rows, worker)? {
+            copies.extend(row.value()?.copies.into_iter().map(|copy| (worker.0, copy)));
         }
-    }
+        Ok(())
+    })?;
     Ok(copies)
 }
 
@@ -83,7 +78,7 @@ fn outline(mut volume: Volume) -> Volume {
 }
 
 fn work_row(rows: &impl Read, worker: u64) -> Result<VolumeWork, Fault> {
-    Ok(table::find(rows, Table::VolumeWork, &number_key(worker))?.unwrap_or_default())
+    Ok(VOLUME_WORK.get(rows, NodeId(worker))?.unwrap_or_default())
 }
 
 /// What the cluster wants of a worker's volumes; `None` before format 7.
@@ -111,9 +106,9 @@ fn change_work(apply: &mut Apply<'_>, worker: u64, change: impl FnOnce(&mut Volu
     }
     apply.changes.push(Change::Orders(NodeId(worker)));
     if work == VolumeWork::default() {
-        apply.rows.remove(Table::VolumeWork, &number_key(worker)).map(drop)
+        VOLUME_WORK.remove(&mut apply.rows, NodeId(worker)).map(drop)
     } else {
-        apply.rows.put(Table::VolumeWork, &number_key(worker), &work.encode_to_vec())
+        VOLUME_WORK.put(&mut apply.rows, NodeId(worker), &work)
     }
 }
 
@@ -296,11 +291,11 @@ pub(crate) fn report(
 }
 
 fn take_inventory(apply: &mut Apply<'_>, worker: u64, inventory: &Inventory) -> Result<(), Fault> {
-    let before: Inventory = table::find(&apply.rows, Table::Inventories, &number_key(worker))?.unwrap_or_default();
+    let before: Inventory = INVENTORIES.get(&apply.rows, NodeId(worker))?.unwrap_or_default();
     if before == *inventory {
         return Ok(());
     }
-    apply.rows.put(Table::Inventories, &number_key(worker), &inventory.encode_to_vec())?;
+    INVENTORIES.put(&mut apply.rows, NodeId(worker), inventory)?;
     change_work(apply, worker, |work| {
         work.inventory_hash = inventory_hash(inventory);
         work.discard.retain(|copy| inventory.copies.contains(copy));
@@ -343,6 +338,6 @@ pub(crate) fn on_member_removed(apply: &mut Apply<'_>, id: NodeId) -> Result<(),
     for volume in all(&apply.rows)?.into_iter().filter(|volume| volume.home == id.0) {
         settle(apply, volume)?;
     }
-    apply.rows.remove(Table::Inventories, &number_key(id.0))?;
-    apply.rows.remove(Table::VolumeWork, &number_key(id.0)).map(drop)
+    INVENTORIES.remove(&mut apply.rows, id)?;
+    VOLUME_WORK.remove(&mut apply.rows, id).map(drop)
 }

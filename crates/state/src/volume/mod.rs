@@ -35,8 +35,7 @@ use cairn_model::limits::{VOLUME_DIRECTORIES_KEPT, VOLUMES_DELETED_KEPT};
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{Job, JobSpec, Placement, Shape, Task, TaskOptions, Volume};
 pub use cairn_model::rules::volume::orders::check_snapshot_name;
-use cairn_model::table::{Read, Table};
-use prost::Message;
+use cairn_model::table::Read;
 
 pub(crate) use self::copies::{decide, on_heard, on_member_removed, report};
 pub use self::copies::{list, work};
@@ -46,8 +45,9 @@ pub(crate) use self::places::{delete, ensure, of_place};
 pub(crate) use self::reserves::update as update_reserves;
 use crate::feed::Change;
 use crate::machine::Apply;
+use crate::schema::VOLUME_ROWS;
 use crate::table::Rows;
-use crate::{format, job, member, service, table, task, vm, worker};
+use crate::{format, job, member, service, task, vm, worker};
 
 /// A volume, unless it is deleted or the state is older than format 7.
 pub fn find(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
@@ -63,12 +63,12 @@ pub fn of_owner(rows: &impl Read, owner: &str) -> Result<Option<Volume>, Fault> 
 }
 
 fn find_any(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
-    if name.is_empty() { Ok(None) } else { table::find(rows, Table::Volumes, name.as_bytes()) }
+    if name.is_empty() { Ok(None) } else { VOLUME_ROWS.get(rows, name) }
 }
 
 /// All rows, those of deleted volumes included.
 pub(crate) fn all(rows: &impl Read) -> Result<Vec<Volume>, Fault> {
-    table::collect(rows, Table::Volumes, table::ALL)
+    VOLUME_ROWS.all().values(rows)
 }
 
 fn of_task(rows: &impl Read, task: &Task) -> Result<Option<Volume>, Fault> {
@@ -117,7 +117,7 @@ fn write(apply: &mut Apply<'_>, volume: &Volume) -> Result<(), Fault> {
     let before = find_any(&apply.rows, &volume.name)?.unwrap_or_default();
     let reserves_on = reserves::keep(apply, volume, &before.reserves_on)?;
     let volume = &Volume { reserves_on, ..volume.clone() };
-    apply.rows.put(Table::Volumes, volume.name.as_bytes(), &volume.encode_to_vec())?;
+    VOLUME_ROWS.put(&mut apply.rows, &volume.name, volume)?;
     apply.changes.push(Change::Volume);
     let job = job::find(&apply.rows, &volume.job)?.filter(|job| job.volume == volume.name && job.home != volume.home);
     if let Some(job) = job {
@@ -179,7 +179,7 @@ pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
 pub(crate) fn on_restored(rows: &mut Rows<'_>) -> Result<(), Fault> {
     for volume in all(rows)?.into_iter().filter(|volume| volume.home == 0 && !volume.is_deleted) {
         let volume = Volume { is_made: true, ..volume };
-        rows.put(Table::Volumes, volume.name.as_bytes(), &volume.encode_to_vec())?;
+        VOLUME_ROWS.put(rows, &volume.name, &volume)?;
     }
     Ok(())
 }
@@ -255,7 +255,7 @@ fn bury(apply: &mut Apply<'_>, Volume { name, job, place, deletes_up_to, .. }: V
     deleted.retain(|volume| volume.is_deleted);
     deleted.sort_by_key(|volume| volume.deletes_up_to);
     for oldest in &deleted[..deleted.len().saturating_sub(VOLUMES_DELETED_KEPT)] {
-        apply.rows.remove(Table::Volumes, oldest.name.as_bytes())?;
+        VOLUME_ROWS.remove(&mut apply.rows, &oldest.name)?;
     }
     Ok(())
 }

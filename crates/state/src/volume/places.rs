@@ -10,16 +10,17 @@ use cairn_model::limits::SERVICE_VOLUMES_MAX;
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{DeleteVolume, DeleteVolumeReply, Task, Volume};
 use cairn_model::rules::volume::name_prefix;
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 
 use super::{all, borrow, bury, draw_token, find, write};
 use crate::machine::Apply;
-use crate::{calendar, format, job, namespace, service, table, task};
+use crate::schema::VOLUME_ROWS;
+use crate::{calendar, format, job, namespace, service, task};
 
 /// The volume of a service's place.
 pub(crate) fn of_place(rows: &impl Read, job: &str, place: u32) -> Result<Option<Volume>, Fault> {
     let mut found = None;
-    table::each(rows, Table::Volumes, table::prefix_range(name_prefix(job, place).as_bytes()), |volume: Volume| {
+    VOLUME_ROWS.starting_with(&name_prefix(job, place)).each(rows, |volume| {
         if !volume.is_deleted && volume.job == job && volume.place == Some(place) {
             found = Some(volume);
         }
@@ -30,8 +31,7 @@ pub(crate) fn of_place(rows: &impl Read, job: &str, place: u32) -> Result<Option
 
 /// The volumes of all places of a service.
 pub(super) fn of_job(rows: &impl Read, job: &str) -> Result<Vec<Volume>, Fault> {
-    let range = table::prefix_range(format!("{}-", namespace::flat(job)).as_bytes());
-    let mut volumes: Vec<Volume> = table::collect(rows, Table::Volumes, range)?;
+    let mut volumes = VOLUME_ROWS.starting_with(&format!("{}-", namespace::flat(job))).values(rows)?;
     volumes.retain(|volume| !volume.is_deleted && volume.job == job);
     Ok(volumes)
 }
@@ -53,7 +53,7 @@ pub(crate) fn ensure(apply: &mut Apply<'_>, job: &str, place: u32) -> Result<boo
     // No name is used twice, so that the data of a deleted volume never comes back.
     let mut number = calendar::now(&apply.head).unwrap_or_default().0;
     let prefix = name_prefix(job, place);
-    while apply.rows.get(Table::Volumes, format!("{prefix}{number}").as_bytes())?.is_some() {
+    while VOLUME_ROWS.contains(&apply.rows, &format!("{prefix}{number}"))? {
         number += 1;
     }
     let name = format!("{prefix}{number}");
@@ -63,11 +63,8 @@ pub(crate) fn ensure(apply: &mut Apply<'_>, job: &str, place: u32) -> Result<boo
 
 /// Whether no place can get a new volume.
 pub fn is_full(rows: &impl Read) -> Result<bool, Fault> {
-    let mut count = 0;
-    rows.scan(Table::Volumes, table::ALL, &mut |_, _| {
-        count += 1;
-        Ok(ControlFlow::Continue(()))
-    })?;
+    // Counting rows is cheaper than decoding them, and nearly always decides.
+    let count = VOLUME_ROWS.all().count(rows, SERVICE_VOLUMES_MAX)?;
     let is_counted = |volume: &&Volume| volume.place.is_some() && !volume.is_deleted;
     Ok(count >= SERVICE_VOLUMES_MAX && all(rows)?.iter().filter(is_counted).count() >= SERVICE_VOLUMES_MAX)
 }

@@ -10,8 +10,8 @@ use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 
 use super::{all, copies, places, reserves};
-use crate::scheduling::Near;
-use crate::{job, namespace, room, scheduling, service, task, worker};
+use crate::scheduling::{self, Near};
+use crate::{job, namespace, room, service, task, worker};
 
 /// The workers whose obstacles a refusal names.
 const NAMED_MAX: usize = 4;

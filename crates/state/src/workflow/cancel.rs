@@ -8,28 +8,24 @@ use cairn_model::ids::TaskId;
 use cairn_model::limits::CANCEL_RUNS_MAX;
 use cairn_model::proto::v1::{ChangeRunReply, RunEntry, RunState, run_entry};
 use cairn_model::rules::workflow::{FORCED, is_ended};
-use cairn_model::table::Table;
 
 use super::change::Answer;
-use super::index::Tag;
-use super::{
-    append, end, find, first_rows, has_large_runs, is_durable, key, missing, object, overflow, put, quarantine, record,
-    take,
-};
+use super::{append, end, find, has_large_runs, is_durable, missing, object, overflow, put, quarantine, record, take};
 use crate::machine::Apply;
+use crate::schema::{CANCELLING_RUNS, RunKey};
 use crate::task;
 
 /// Appends a cancellation to the journals of a run and its descendants; with `force`, ends them at once.
 pub(super) fn cancel(apply: &mut Apply<'_>, workflow: &str, id: &str, force: bool) -> Answer {
     let Some(run) = find(&apply.rows, workflow, id)? else { return Ok(Err(missing(workflow, id))) };
     let is_repeat = is_durable(apply) && (is_ended(&run) || run.cancelled && !force && !object::is_deployed(&run));
-    let mut keys = vec![key(workflow, id)];
+    let mut keys = vec![RunKey::new(workflow, id)];
     for _ in 0..CANCEL_RUNS_MAX {
         let Some(key) = keys.pop() else { break };
         keys.extend(cancel_one(apply, &key, force)?);
     }
     if is_durable(apply) {
-        postpone(apply, &keys, force)?;
+        postpone(apply, keys, force)?;
     }
     Ok(Ok(ChangeRunReply { number: run.number, started: false, is_repeat }))
 }
@@ -39,7 +35,7 @@ pub(crate) fn cancel_for_job(apply: &mut Apply<'_>, workflow: &str, id: &str) ->
 }
 
 /// Cancels one run, and returns the keys of the children that are to follow.
-fn cancel_one(apply: &mut Apply<'_>, key: &[u8], force: bool) -> Result<Vec<Vec<u8>>, Fault> {
+fn cancel_one(apply: &mut Apply<'_>, key: &RunKey, force: bool) -> Result<Vec<RunKey>, Fault> {
     let Some(mut run) = take(apply, key)? else { return Ok(Vec::new()) };
     let mut children = overflow::children(&apply.rows, &run, usize::MAX)?;
     let dropped = overflow::tasks(&apply.rows, &run)?;
@@ -72,17 +68,21 @@ fn cancel_one(apply: &mut Apply<'_>, key: &[u8], force: bool) -> Result<Vec<Vec<
 }
 
 /// Leaves runs to later commands.
-fn postpone(apply: &mut Apply<'_>, keys: &[Vec<u8>], force: bool) -> Result<(), Fault> {
-    keys.iter().try_for_each(|key| apply.rows.put(Table::RunIndexes, &Tag::Cancelling.key(&[key]), &[force.into()]))
+fn postpone(apply: &mut Apply<'_>, keys: Vec<RunKey>, force: bool) -> Result<(), Fault> {
+    for key in keys {
+        CANCELLING_RUNS.put(&mut apply.rows, key, &force)?;
+    }
+    Ok(())
 }
 
 /// Cancels up to `most` runs that an earlier command has left, and returns their number.
 pub(super) fn go_on(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
-    let left = first_rows(&apply.rows, Table::RunIndexes, Tag::Cancelling.range(&[]), most)?;
-    for (place, force) in &left {
-        apply.rows.remove(Table::RunIndexes, place)?;
-        let children = cancel_one(apply, &place[1..], force[..] == [1])?;
-        postpone(apply, &children, force[..] == [1])?;
+    let left = CANCELLING_RUNS.all().take(&apply.rows, most)?;
+    for row in &left {
+        let force = row.value;
+        row.slot.remove(&mut apply.rows)?;
+        let children = cancel_one(apply, &row.key()?, force)?;
+        postpone(apply, children, force)?;
     }
     Ok(left.len())
 }

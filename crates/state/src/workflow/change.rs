@@ -7,12 +7,12 @@ use cairn_model::proto::v1::change_run::Change;
 use cairn_model::proto::v1::{
     ChangeRun, ChangeRunReply, NamespacePermission, Run, RunEntry, RunJob, RunState, StepWorkflow, run_entry,
 };
-use cairn_model::table::Table;
 
 use super::{append, cancel, find, host, is_durable, object, pause, put, reset, retention, settings, signal};
+use crate::calendar;
 use crate::machine::Apply;
 use crate::namespace::account::{self, Delta, Growth};
-use crate::{calendar, table};
+use crate::schema::{EntryKey, RUN_ENTRIES};
 
 pub(super) type Answer = Result<Result<ChangeRunReply, Reject>, Fault>;
 
@@ -53,7 +53,7 @@ fn may_deploy(apply: &Apply<'_>, user: &str, service: &str) -> Result<bool, Faul
 pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Answer {
     let (workflow, id) = (&new.workflow, &new.id);
     if let Some(run) = find(&apply.rows, workflow, id)? {
-        let first: Option<RunEntry> = table::find(&apply.rows, Table::RunEntries, &super::entry_key(run.number, 0))?;
+        let first = RUN_ENTRIES.get(&apply.rows, EntryKey { run: run.number, position: 0 })?;
         let is_awaited = new.parent.is_some() || new.job.is_some();
         let is_same = match is_awaited {
             true => new.parent.is_some() && run.parent == new.parent,

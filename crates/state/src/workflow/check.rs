@@ -2,25 +2,38 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_model::error::{Context as _, Fault};
+use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
-use cairn_model::proto::v1::{Run, RunHost, ServedRow, WorkflowRow};
-use prost::Message as _;
+use cairn_model::proto::v1::{Run, ServedRow, WorkflowRow};
 
-use super::index::{self, Tag};
-use super::{cancel, host, is_ended, object, retention, timer_key, version_key};
-use crate::check::{Check, name_in, number_at};
+use super::{cancel, host, index, is_ended, object, retention};
+use crate::check::Check;
 use crate::machine::Apply;
-use crate::table::{ALL, Table, number_key, prefix_range};
+use crate::schema::{
+    BLOCKED_RUNS, CHARGED_RUNS, DROPPED_TASKS, EXTRA_CHILDREN, EXTRA_PROMISES, EXTRA_TIMERS, FAILED_RUNS,
+    OBJECT_QUEUES, Object, PINNED_RUNS, Part, PinKey, QUEUED_RUNS, QueueKey, RETRYING_RUNS, RUN_ENTRIES, RUN_HOSTS,
+    RUN_TIMERS, RUNS, RunKey, SERVED_VERSIONS, SERVING_HOSTS, SIGNAL_KEYS, SIGNAL_ORDER, STUCK_RUNS, SUSPECT_RUNS,
+    ServedKey, TASK_WAITERS, TaskWaiterKey, TimerKey, WORKFLOWS, WorkflowVersion,
+};
+use crate::table::{Slot, Table};
 use crate::{format, job, task};
 
-/// The keys of all rows that follow from a run's row, and have its key as their value.
-pub(super) fn index_keys(run: &Run, is_durable: bool) -> Vec<(Table, Vec<u8>)> {
-    let mut keys = index::of(run, is_durable);
-    keys.extend(run.timers.iter().map(|it| (Table::RunTimers, timer_key(it.due_ms, run.number, it.call))));
-    keys.extend(is_ended(run).then(|| (retention::ends_of(run), retention::end_key(run))));
-    keys.extend(object::check::index_keys(run));
-    keys
+/// All rows that follow from a run's row, and have its key as their value.
+pub(super) fn index_slots(run: &Run, is_durable: bool) -> Vec<Slot<RunKey>> {
+    let mut slots = index::of(run, is_durable);
+    slots.extend(run.timers.iter().map(|timer| RUN_TIMERS.at(TimerKey::of(run.number, timer))));
+    if is_ended(run) {
+        slots.push(retention::end_slot(run));
+    }
+    if let Some(invocation) = &run.invocation
+        && invocation.ticket > 0
+    {
+        slots.push(OBJECT_QUEUES.at(QueueKey { object: Part(Object::of(run)), ticket: invocation.ticket }));
+    }
+    if object::is_deployed(run) && !is_ended(run) && run.version > 0 {
+        slots.push(PINNED_RUNS.at(PinKey { deployment: run.version, run: Some(run.number) }));
+    }
+    slots
 }
 
 pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
@@ -28,7 +41,8 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     let mut numbers = BTreeSet::new();
     let mut workflows = BTreeMap::<String, WorkflowRow>::new();
     let (mut ended, mut calls_ended, mut bytes) = (0, 0, 0);
-    let count = check.each(Table::Runs, |check, key, run: Run| {
+    let count = check.each(RUNS, |check, _, run| {
+        let key = &RunKey::of(&run);
         numbers.insert(run.number);
         bytes += run.bytes;
         ended += u64::from(is_ended(&run));
@@ -41,7 +55,9 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
             row.calls_bytes += counted;
             row.stuck += u64::from(check.head.format >= format::LARGE_RUNS && super::settings::holds_no_place(&run));
         }
-        index_keys(&run, is_durable).iter().try_for_each(|(table, place)| check.expect(*table, place, key))?;
+        for slot in index_slots(&run, is_durable) {
+            check.expect(&slot, key)?;
+        }
         object::check::call(check, &run)?;
         one_run(check, key, run)
     })?;
@@ -49,31 +65,37 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     check.counter("runs_ended", |head| &mut head.runs_ended, ended);
     check.counter("runs_bytes", |head| &mut head.runs_bytes, bytes);
     check.counter("calls_ended", |head| &mut head.objects.get_or_insert_default().calls_ended, calls_ended);
-    check.retain(Table::RunEntries, ALL, |_, key, _| Ok(numbers.contains(&number_at(key, 0))))?;
-    for tag in [Tag::SignalKey, Tag::SignalOrder, Tag::Timer, Tag::Child, Tag::Promise, Tag::Task] {
-        check.retain(Table::RunIndexes, tag.range(&[]), |_, key, _| Ok(numbers.contains(&number_at(key, 1))))?;
-    }
-    check.retain(Table::RunIndexes, Tag::TaskWaiter.range(&[]), |check, key, _| {
-        is_live_task(check, number_at(key, 1))
-    })?;
-    for tag in [Tag::Stuck, Tag::Blocked, Tag::Queued, Tag::Suspect, Tag::Failed, Tag::Retrying, Tag::Charged] {
-        check.no_others(Table::RunIndexes, tag.range(&[]))?;
-    }
+    check.retain(RUN_ENTRIES.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
+    check.retain(SIGNAL_KEYS.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
+    check.retain(SIGNAL_ORDER.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
+    check.retain(EXTRA_TIMERS.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
+    check.retain(EXTRA_CHILDREN.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
+    check.retain(EXTRA_PROMISES.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
+    check.retain(DROPPED_TASKS.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
+    check.retain(TASK_WAITERS.all(), |check, row| is_live_task(check, row.key()?.task.0))?;
+
+    check.no_others(STUCK_RUNS.all())?;
+    check.no_others(BLOCKED_RUNS.all())?;
+    check.no_others(QUEUED_RUNS.all())?;
+    check.no_others(SUSPECT_RUNS.all())?;
+    check.no_others(FAILED_RUNS.all())?;
+    check.no_others(RETRYING_RUNS.all())?;
+    check.no_others(CHARGED_RUNS.all())?;
     for table in [Table::RunTimers, Table::RunEnds, Table::CallEnds, Table::RunsHosted, Table::RunsWaiting] {
-        check.no_others(table, ALL)?;
+        check.no_others_in(table)?;
     }
     settings(check, workflows)?;
     hosts(check)?;
     object::check::check(check)
 }
 
-fn one_run(check: &mut Check<'_>, key: &[u8], run: Run) -> Result<(), Fault> {
+fn one_run(check: &mut Check<'_>, key: &RunKey, run: Run) -> Result<(), Fault> {
     check.issued("runs_started", |head| &mut head.runs_started, run.number);
     check.issued("run_changes", |head| &mut head.run_changes, run.change);
     check.issued("run_fences", |head| &mut head.run_fences, run.fence);
     let mut bytes = 0;
-    let entries = check.scan(Table::RunEntries, prefix_range(&number_key(run.number)), |_, _, entry| {
-        bytes += entry.len() as u64;
+    let entries = check.scan(RUN_ENTRIES.under(run.number), |_, entry| {
+        bytes += entry.value_bytes().len() as u64;
         Ok(())
     })?;
     if (entries, bytes) != (run.entries, run.bytes) {
@@ -83,19 +105,18 @@ fn one_run(check: &mut Check<'_>, key: &[u8], run: Run) -> Result<(), Fault> {
         );
     }
     for pending in run.pending.iter().filter(|it| it.task > 0 && !is_ended(&run)) {
-        let waiter =
-            Tag::TaskWaiter.key(&[&number_key(pending.task), &number_key(run.number), &number_key(pending.call)]);
+        let waiter = TaskWaiterKey { task: TaskId(pending.task), run: run.number, call: pending.call };
         match is_live_task(check, pending.task)? {
-            true => check.expect(Table::RunIndexes, &waiter, key)?,
+            true => check.expect(&TASK_WAITERS.at(waiter), key)?,
             false => check.damaged(&run, format!("it waits for task {}, which is not running", pending.task)),
         }
     }
-    if run.host > 0 && !check.has(Table::RunHosts, &number_key(run.host))? {
-        return check.expect(Table::Runs, key, &Run { host: 0, ..run }.encode_to_vec());
+    if run.host > 0 && !RUN_HOSTS.contains(&check.rows, run.host)? {
+        return check.expect(&RUNS.at(key), &Run { host: 0, ..run });
     }
     match &run.job {
         Some(it) if !job::check::awaits(&check.rows, &it.name, it.run, &format!("{}/{}", run.workflow, run.id))? => {
-            check.expect(Table::Runs, key, &Run { job: None, ..run }.encode_to_vec())
+            check.expect(&RUNS.at(key), &Run { job: None, ..run })
         }
         _ => Ok(()),
     }
@@ -108,48 +129,41 @@ fn is_live_task(check: &Check<'_>, id: u64) -> Result<bool, Fault> {
 /// `counted` has the right counters of the workflows with live runs.
 fn settings(check: &mut Check<'_>, mut counted: BTreeMap<String, WorkflowRow>) -> Result<(), Fault> {
     let mut names = 0;
-    check.each(Table::Workflows, |check, key, row: WorkflowRow| {
+    check.each(WORKFLOWS, |check, stored, row| {
         names += u64::from(!row.namespace.is_empty());
         let WorkflowRow { admitted, queued, calls, calls_bytes, stuck, .. } =
             counted.remove(&row.name).unwrap_or_default();
-        check.expect(
-            Table::Workflows,
-            key,
-            &WorkflowRow { admitted, queued, calls, calls_bytes, stuck, ..row }.encode_to_vec(),
-        )
+        check.expect(&stored.slot(), &WorkflowRow { admitted, queued, calls, calls_bytes, stuck, ..row })
     })?;
     check.counter("names", |head| &mut head.objects.get_or_insert_default().names, names);
-    counted.into_iter().try_for_each(|(name, row)| {
-        check.expect(Table::Workflows, name.clone().as_bytes(), &WorkflowRow { name, ..row }.encode_to_vec())
-    })
+    counted.into_iter().try_for_each(|(name, row)| check.expect(&WORKFLOWS.at(&name), &WorkflowRow { name, ..row }))
 }
 
 fn hosts(check: &mut Check<'_>) -> Result<(), Fault> {
-    let mut versions = BTreeMap::<Vec<u8>, ServedRow>::new();
-    check.scan(Table::Served, ALL, |_, key, value| {
-        if let Some(version) = key.strip_suffix(&number_key(0)) {
-            let row = ServedRow::decode(value).context(|| format!("decode a version of {}", name_in(key)))?;
-            versions.insert(version.into(), ServedRow { hosts: 0, ..row });
+    let listed = SERVING_HOSTS.all().take(&check.rows, usize::MAX)?;
+    let hosts = RUN_HOSTS.all().values(&check.rows)?;
+    let mut versions = BTreeMap::<WorkflowVersion<'_>, ServedRow>::new();
+    for row in &listed {
+        let key = row.key()?;
+        if key.host == 0
+            && let Some(row) = SERVED_VERSIONS.get(&check.rows, key)?
+        {
+            versions.insert(key.version, ServedRow { hosts: 0, ..row });
         }
-        Ok(())
-    })?;
-    check.each(Table::RunHosts, |check, _, row: RunHost| {
-        let value: &[u8] = if row.protocol == 0 { &[] } else { &[row.protocol as u8] };
-        for served in &row.serves {
-            for version in (0..=row.protocol).map(|protocol| version_key(&served.workflow, protocol, served.version)) {
-                check.expect(Table::Served, &host::served_key(&version, row.id), value)?;
-                versions.entry(version).or_default().hosts += 1;
-            }
+    }
+    for row in &hosts {
+        for version in host::versions(row) {
+            check.expect(&SERVING_HOSTS.at(ServedKey { version, host: row.id }), &row.protocol)?;
+            versions.entry(version).or_default().hosts += 1;
         }
-        Ok(())
-    })?;
+    }
     // A version counts once, under protocol 0.
-    let count = versions.keys().filter(|key| matches!(key[..], [.., 0, _, _, _, _])).count();
+    let count = versions.keys().filter(|version| version.protocol == 0).count();
     check.counter("workflows", |head| &mut head.workflows, count as u64);
     for (version, row) in versions {
-        check.expect(Table::Served, &host::served_key(&version, 0), &row.encode_to_vec())?;
+        check.expect(&SERVED_VERSIONS.at(version.key()), &row)?;
     }
-    check.no_others(Table::Served, ALL)
+    check.no_others_in(Table::Served)
 }
 
 /// Ends a run by force, which tells those that wait for it, and deletes it.

@@ -23,21 +23,19 @@ use cairn_model::rules::command::check_kind;
 use cairn_model::rules::kind::traits;
 use cairn_model::rules::workflow::{check_change_within, check_name, check_value, is_ended, path};
 use cairn_model::spans;
-use cairn_model::table::Table;
 use prost::Message;
 
 use super::change::start;
-use super::index::Tag;
 use super::record::entry;
 use super::reset::reset;
 use super::{
-    append, count_pending, derived_key, find, first_rows, has_entry, has_large_runs, is_durable, key, key_of, object,
-    overflow, put, set_pending, short, tail, take, value_max,
+    append, count_pending, derived_key, find, has_entry, has_large_runs, is_durable, object, overflow, put,
+    set_pending, short, tail, take, value_max,
 };
-use crate::command::{is_put_off, refusal, run_one};
+use crate::command::{self, is_put_off, refusal, run_one};
 use crate::machine::Apply;
-use crate::table::{key_number, number_key};
-use crate::{command, task};
+use crate::schema::{RunKey, TASK_WAITERS, TaskWaiterKey};
+use crate::task;
 
 /// What came of a record's effect.
 #[allow(clippy::large_enum_variant)] // there is one at a time, and most are answers
@@ -159,7 +157,7 @@ pub(super) fn await_task(
     (call, name): (u64, &str),
     id: TaskId,
 ) -> Result<(), Fault> {
-    let waiter = Tag::TaskWaiter.key(&[&number_key(id.0), &number_key(run.number), &number_key(call)]);
+    let waiter = TaskWaiterKey { task: id, run: run.number, call };
     set_pending(
         run,
         PendingCall {
@@ -171,7 +169,7 @@ pub(super) fn await_task(
             ..PendingCall::default()
         },
     );
-    apply.rows.put(Table::RunIndexes, &waiter, &key_of(run))
+    TASK_WAITERS.put(&mut apply.rows, waiter, &RunKey::of(run))
 }
 
 /// Tells a run's host to ask again later.
@@ -332,7 +330,7 @@ fn adopt(
     {
         return Ok(Err(reject));
     }
-    let Some(mut child) = take(apply, &key(&name.workflow, &name.id))? else { return Ok(Ok(Outcome::Nothing)) };
+    let Some(mut child) = take(apply, &RunKey::new(&name.workflow, &name.id))? else { return Ok(Ok(Outcome::Nothing)) };
     child.starter = Some(starter);
     let outcome = if is_ended(&child) {
         let end = tail(&apply.rows, &child, child.entries - 1)?.pop().unwrap_or_default();
@@ -394,11 +392,10 @@ pub(crate) fn on_task_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fa
     if apply.head.workflows == 0 || !is_durable(apply) {
         return Ok(());
     }
-    let waiters = Tag::TaskWaiter.range(&[&number_key(task.id)]);
-    for (place, key) in first_rows(&apply.rows, Table::RunIndexes, waiters, usize::MAX)? {
-        apply.rows.remove(Table::RunIndexes, &place)?;
-        let call = key_number(&place[place.len() - 8..])?;
-        let Some(mut run) = take(apply, &key)? else { continue };
+    for waiter in TASK_WAITERS.under(TaskId(task.id)).take(&apply.rows, usize::MAX)? {
+        waiter.slot.remove(&mut apply.rows)?;
+        let call = waiter.key()?.call;
+        let Some(mut run) = take(apply, &waiter.value)? else { continue };
         if !is_ended(&run) {
             overflow::relist_task(apply, &mut run, call, task.id)?;
         }

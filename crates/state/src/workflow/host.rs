@@ -1,50 +1,55 @@
 //! Workflow hosts, which serve workflows under a lease, and the assignment of runs to them. When a lease expires, the
 //! runs are reassigned without waiting for the host to exit: its later records carry a stale fencing token.
 
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{HOST_LEASE, RUN_HOSTS_MAX, TURN_RUNS_MAX, WORKFLOWS_MAX};
 use cairn_model::proto::v1::{KeepHost, KeepHostReply, Run, RunHost, RunState, Served, ServedRow};
-use cairn_model::rules::workflow;
-use cairn_model::rules::workflow::PROTOCOL;
-use cairn_model::table::{Read, Table, prefix_range};
-use prost::Message;
+use cairn_model::rules::workflow::{self, PROTOCOL};
+use cairn_model::table::Read;
 
-use super::{
-    first_key, first_rows, is_durable, object, put, quarantine, served_by, settings, take_listed, version_key,
-};
+use super::{is_durable, object, put, quarantine, served_by, settings, take_listed};
+use crate::calendar;
 use crate::machine::Apply;
 use crate::namespace::{self, account, store};
-use crate::table::{ALL, key_number, number_key};
-use crate::{calendar, table};
+use crate::schema::{HostProtocol, RUN_HOSTS, RUNS_HOSTED, SERVED_VERSIONS, SERVING_HOSTS, ServedKey, WorkflowVersion};
+use crate::table::{OwnedRow, Range};
 
-/// The key in `Served` of a host under a [`version_key`]. Host 0 stands for the version's own row.
-pub(super) fn served_key(version: &[u8], host: u64) -> Vec<u8> {
-    [version, &number_key(host)].concat()
+/// The versions under which a host is listed.
+pub(super) fn versions(host: &RunHost) -> impl Iterator<Item = WorkflowVersion<'_>> {
+    host.serves.iter().flat_map(|Served { workflow, version }| {
+        (0..=host.protocol).map(|protocol| WorkflowVersion { workflow, protocol, number: *version })
+    })
 }
 
-pub(super) fn served_row(rows: &impl Read, version: &[u8]) -> Result<Option<ServedRow>, Fault> {
-    table::find(rows, Table::Served, &served_key(version, 0))
+/// The rows of all versions of a workflow and of their hosts, under protocol 0.
+fn listed_for(workflow: &str) -> Range<ServedKey<'static>, HostProtocol> {
+    let last = ServedKey { version: WorkflowVersion::of_any_host(workflow, u32::MAX), host: u64::MAX };
+    SERVING_HOSTS.between(WorkflowVersion::of_any_host(workflow, 0).key(), last)
+}
+
+pub(super) fn served_row(rows: &impl Read, version: WorkflowVersion<'_>) -> Result<Option<ServedRow>, Fault> {
+    SERVED_VERSIONS.get(rows, version.key())
 }
 
 /// Whether a live host of any protocol serves a version.
 pub(super) fn is_served(rows: &impl Read, workflow: &str, version: u32) -> Result<bool, Fault> {
-    Ok(served_row(rows, &version_key(workflow, 0, version))?.is_some_and(|row| row.hosts > 0))
+    Ok(served_row(rows, WorkflowVersion::of_any_host(workflow, version))?.is_some_and(|row| row.hosts > 0))
 }
 
 /// The version that a new run gets: the newest that a live host serves, or else the newest that any ever served.
 pub(super) fn newest(apply: &Apply<'_>, workflow: &str) -> Result<Option<u32>, Fault> {
-    let prefix = [workflow.as_bytes(), &[0]].concat();
-    let (mut start, end) = prefix_range(&prefix);
-    let (mut live, mut ever) = (None, None);
-    while let Some(key) = first_key(&apply.rows, Table::Served, (start, end.clone()))? {
-        let version = u32::from_be_bytes(key[prefix.len()..][..4].try_into().expect("four bytes"));
-        ever = Some(version);
-        if is_served(&apply.rows, workflow, version)? {
-            live = Some(version);
+    let mut live = None;
+    let mut ever = None;
+    let mut rest = listed_for(workflow);
+    while let Some(row) = rest.first(&apply.rows)? {
+        let version = row.key()?.version;
+        ever = Some(version.number);
+        if is_served(&apply.rows, workflow, version.number)? {
+            live = Some(version.number);
         }
-        start = Bound::Excluded(served_key(&version_key(workflow, 0, version), u64::MAX));
+        rest = listed_for(workflow).after(ServedKey { version, host: u64::MAX });
     }
     Ok(live.or(ever))
 }
@@ -52,8 +57,8 @@ pub(super) fn newest(apply: &Apply<'_>, workflow: &str) -> Result<Option<u32>, F
 /// Whether a live host serves any version of a workflow.
 pub(super) fn has_live(rows: &impl Read, workflow: &str) -> Result<bool, Fault> {
     let mut is_live = false;
-    rows.scan(Table::Served, prefix_range(&[workflow.as_bytes(), &[0]].concat()), &mut |key, _| {
-        is_live = !key.ends_with(&number_key(0));
+    listed_for(workflow).scan(rows, |row| {
+        is_live = row.key()?.host > 0;
         Ok(if is_live { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
     Ok(is_live)
@@ -64,32 +69,37 @@ pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     run.host = 0;
     run.blocked.clear();
     let version = served_by(run);
-    let Some(mut served) = served_row(&apply.rows, &version)?.filter(|row| row.hosts > 0) else { return Ok(()) };
-    let after = |host: u64| {
-        let range = (Bound::Excluded(served_key(&version, host)), Bound::Included(served_key(&version, u64::MAX)));
-        Ok::<_, Fault>(first_rows(&apply.rows, Table::Served, range, 1)?.pop())
-    };
+    let slot = SERVED_VERSIONS.at(version.key());
+    let Some(mut served) = slot.get(&apply.rows)?.filter(|row| row.hosts > 0) else { return Ok(()) };
+    let after = |host| SERVING_HOSTS.under(version).after(ServedKey { version, host }).first(&apply.rows);
     let mut next = None;
     // A released host gets a run with large values only if there is no other, and then reports it as stuck.
     for _ in 0..served.hosts {
-        next = after(served.last)?.map_or_else(|| after(0), |found| Ok(Some(found)))?;
-        served.last = next.as_ref().map_or(Ok(0), |(key, _)| key_number(&key[key.len() - 8..]))?;
+        next = after(served.last)?;
+        if next.is_none() {
+            // The round starts again.
+            next = after(0)?;
+        }
+        served.last = match &next {
+            Some(row) => row.key()?.host,
+            None => 0,
+        };
         if !run.has_large_values || find(&apply.rows, served.last)?.is_some_and(|host| host.has_large_limits) {
             break;
         }
     }
-    let Some((_, protocol)) = next else { return Ok(()) };
+    let Some(OwnedRow { value: protocol, .. }) = next else { return Ok(()) };
     run.host = served.last;
     if run.fence == 0 {
         // No handler has seen this journal yet.
-        run.protocol = protocol.first().copied().unwrap_or(0).into();
+        run.protocol = protocol;
         run.has_large_limits = super::has_large_runs(apply)
             && !object::is_deployed(run)
             && find(&apply.rows, run.host)?.is_some_and(|host| host.has_large_limits);
     }
     fence(apply, run);
 
-    apply.rows.put(Table::Served, &served_key(&version, 0), &served.encode_to_vec())
+    slot.put(&mut apply.rows, &served)
 }
 
 /// Gives a run a new fencing token, which makes its host load it again.
@@ -103,11 +113,11 @@ pub(super) fn fence(apply: &mut Apply<'_>, run: &mut Run) {
 }
 
 pub(super) fn find(rows: &impl Read, id: u64) -> Result<Option<RunHost>, Fault> {
-    table::find(rows, Table::RunHosts, &number_key(id))
+    RUN_HOSTS.get(rows, id)
 }
 
 fn write(apply: &mut Apply<'_>, host: &RunHost) -> Result<(), Fault> {
-    apply.rows.put(Table::RunHosts, &number_key(host.id), &host.encode_to_vec())
+    RUN_HOSTS.put(&mut apply.rows, host.id, host)
 }
 
 /// Checks that a user may change all runs of a workflow.
@@ -170,19 +180,19 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
             return Ok(Err(reject.into()));
         }
         serves = vec![Served { workflow: object::DEPLOYED.into(), version: 0 }];
-        let all: Vec<RunHost> = table::collect(&apply.rows, Table::RunHosts, ALL)?;
+        let all = RUN_HOSTS.all().values(&apply.rows)?;
         for earlier in all.into_iter().filter(|host| host.member == member && !host.gone) {
             leave(apply, earlier, false)?;
         }
     } else if let Err(reject) = check_permissions(apply, user, &serves).and(object::check_hosted(&apply.rows, keep)?) {
         return Ok(Err(reject));
     }
-    if first_rows(&apply.rows, Table::RunHosts, ALL, RUN_HOSTS_MAX)?.len() >= RUN_HOSTS_MAX {
+    if RUN_HOSTS.all().count(&apply.rows, RUN_HOSTS_MAX)? >= RUN_HOSTS_MAX {
         return Ok(Err(Reject::LimitReached { what: "hosts of workflows".into(), limit: RUN_HOSTS_MAX as u64 }));
     }
     let mut new = 0;
     for Served { workflow, version } in &serves {
-        new += u64::from(served_row(&apply.rows, &version_key(workflow, 0, *version))?.is_none());
+        new += u64::from(served_row(&apply.rows, WorkflowVersion::of_any_host(workflow, *version))?.is_none());
     }
     if apply.head.workflows + new > WORKFLOWS_MAX {
         return Ok(Err(Reject::LimitReached { what: "versions of workflows".into(), limit: WORKFLOWS_MAX }));
@@ -226,18 +236,16 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
 
 /// Checks one more host, with `new_versions`, against a namespace's share.
 fn check_share(rows: &impl Read, namespace: &str, new_versions: u64) -> Result<Result<(), Reject>, Fault> {
-    let hosts = || {
-        Ok(table::collect::<RunHost>(rows, Table::RunHosts, ALL)?.iter().filter(|it| it.namespace == namespace).count()
-            as u64)
-    };
+    let hosts = || Ok(RUN_HOSTS.all().values(rows)?.iter().filter(|it| it.namespace == namespace).count() as u64);
     let versions = || {
         let mut count = 0;
-        rows.scan(Table::Served, ALL, &mut |key, _| {
+        SERVING_HOSTS.all().for_each(rows, |row| {
+            let ServedKey { version, host } = row.key()?;
             // A version counts once: in its own row, under protocol 0.
-            if let Some([name @ .., 0, _, _, _, _]) = key.strip_suffix(&number_key(0)) {
-                count += u64::from(account::namespace_of(rows, &String::from_utf8_lossy(name))? == namespace);
+            if host == 0 && version.protocol == 0 && account::namespace_of(rows, version.workflow)? == namespace {
+                count += 1;
             }
-            Ok(ControlFlow::Continue(()))
+            Ok(())
         })?;
         Ok(count)
     };
@@ -253,19 +261,17 @@ fn check_share(rows: &impl Read, namespace: &str, new_versions: u64) -> Result<R
 
 /// Adds a host to `Served`, or removes it from there.
 fn set_listed(apply: &mut Apply<'_>, host: &RunHost, is_listed: bool) -> Result<(), Fault> {
-    let value: &[u8] = if host.protocol == 0 { &[] } else { &[host.protocol as u8] };
-    for Served { workflow, version } in &host.serves {
-        for version in (0..=host.protocol).map(|protocol| version_key(workflow, protocol, *version)) {
-            let mut row = served_row(&apply.rows, &version)?.unwrap_or_default();
-            if is_listed {
-                row.hosts += 1;
-                apply.rows.put(Table::Served, &served_key(&version, host.id), value)?;
-            } else {
-                row.hosts = row.hosts.saturating_sub(1);
-                apply.rows.remove(Table::Served, &served_key(&version, host.id))?;
-            }
-            apply.rows.put(Table::Served, &served_key(&version, 0), &row.encode_to_vec())?;
+    for version in versions(host) {
+        let mut row = served_row(&apply.rows, version)?.unwrap_or_default();
+        let key = ServedKey { version, host: host.id };
+        if is_listed {
+            row.hosts += 1;
+            SERVING_HOSTS.put(&mut apply.rows, key, &host.protocol)?;
+        } else {
+            row.hosts = row.hosts.saturating_sub(1);
+            SERVING_HOSTS.remove(&mut apply.rows, key)?;
         }
+        SERVED_VERSIONS.put(&mut apply.rows, version.key(), &row)?;
     }
     Ok(())
 }
@@ -290,10 +296,10 @@ pub(super) fn leave(apply: &mut Apply<'_>, mut host: RunHost, is_lost: bool) -> 
 
 /// Reassigns up to `TURN_RUNS_MAX` runs of a departed workflow host, and returns their number.
 pub(super) fn reassign_runs(apply: &mut Apply<'_>, host: &RunHost, is_lost: bool) -> Result<usize, Fault> {
-    let keys = first_rows(&apply.rows, Table::RunsHosted, prefix_range(&number_key(host.id)), TURN_RUNS_MAX)?;
-    let moved = keys.len();
-    for row in keys {
-        let Some(mut run) = take_listed(apply, Table::RunsHosted, &row)? else { continue };
+    let hosted = RUNS_HOSTED.under(host.id).take(&apply.rows, TURN_RUNS_MAX)?;
+    let moved = hosted.len();
+    for row in hosted {
+        let Some(mut run) = take_listed(apply, &row)? else { continue };
         run.host = 0;
         if run.state() == RunState::Running && !quarantine::count_loss(apply, &mut run, host, is_lost) {
             place(apply, &mut run)?;
@@ -301,7 +307,7 @@ pub(super) fn reassign_runs(apply: &mut Apply<'_>, host: &RunHost, is_lost: bool
         put(apply, &mut run)?;
     }
     if moved < TURN_RUNS_MAX {
-        apply.rows.remove(Table::RunHosts, &number_key(host.id))?;
+        RUN_HOSTS.remove(&mut apply.rows, host.id)?;
     }
     Ok(moved)
 }

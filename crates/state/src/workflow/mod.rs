@@ -48,28 +48,25 @@ mod signal;
 mod space;
 mod turn;
 
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
-
 use cairn_model::limits::RUN_ERROR_BYTES_MAX;
 use cairn_model::proto::v1::{self, PendingCall, Run, RunEntry, RunState, run_entry};
-use cairn_model::rules::auth::DASHBOARD_ROLE;
-use cairn_model::rules::auth::Rights;
+use cairn_model::rules::auth::{DASHBOARD_ROLE, Rights};
 use cairn_model::rules::workflow::{Bounds, child_call_name};
 pub use cairn_model::rules::workflow::{
     PROTOCOL, add_origin, check_change, check_host, check_records, is_ended, parse_state, path, paths, state_name,
 };
-use cairn_model::table::{KeyRange, Read, Table};
+use cairn_model::table::{Read, Table};
 use cairn_model::time::{ClusterTime, WallTime};
-use prost::Message;
 
 pub(crate) use self::cancel::cancel_for_job;
 pub(crate) use self::change::{change, start_for_job};
 pub(crate) use self::effect::on_task_ended;
 pub(crate) use self::host::keep_host;
-pub use self::query::{Counts, Indexed, changed, counts, entries, entry, get, has_host, indexed, list, range_of};
+pub use self::query::{Counts, Indexed, changed, counts, entries, entry, get, has_host, indexed, list, runs_of};
 pub(crate) use self::record::record;
 pub(crate) use self::settings::{configure, count_all_stuck, migrate};
 pub(crate) use self::turn::turn;
@@ -77,33 +74,16 @@ pub use self::turn::{is_due, next_due};
 use crate::damage::Subject;
 use crate::machine::Apply;
 use crate::namespace::account::{self, Delta};
-use crate::table::number_key;
-use crate::{calendar, format, job, table, task};
+use crate::schema::{EntryKey, RUN_ENTRIES, RUN_TIMERS, RUNS, RunKey, TimerKey, WorkflowVersion};
+use crate::table::{Encoded, Key, OwnedRow, Proto, Range, Slot};
+use crate::{calendar, format, job, task};
 
-/// The table key of a run. The separator is unambiguous: a workflow's name has no zero byte.
-fn key(workflow: &str, id: &str) -> Vec<u8> {
-    [workflow.as_bytes(), &[0], id.as_bytes()].concat()
-}
-
-fn key_of(run: &Run) -> Vec<u8> {
-    key(&run.workflow, &run.id)
-}
-
-fn entry_key(run: u64, place: u64) -> Vec<u8> {
-    [number_key(run), number_key(place)].concat()
-}
-
-/// The key prefix of a workflow version, in the tables that are keyed by version. A host is listed under each protocol
-/// that it speaks, and a run waits under the one that it needs.
-fn version_key(workflow: &str, protocol: u32, version: u32) -> Vec<u8> {
-    [workflow.as_bytes(), &[protocol.min(PROTOCOL) as u8], &version.to_be_bytes()].concat()
-}
-
-/// The [`version_key`] of the hosts that may have a run.
-fn served_by(run: &Run) -> Vec<u8> {
-    match object::is_deployed(run) {
-        true => version_key(object::DEPLOYED, PROTOCOL, 0),
-        false => version_key(&run.workflow, run.protocol, run.version),
+/// The version that a run's host must serve.
+fn served_by(run: &Run) -> WorkflowVersion<'_> {
+    if object::is_deployed(run) {
+        WorkflowVersion { workflow: object::DEPLOYED, protocol: PROTOCOL, number: 0 }
+    } else {
+        WorkflowVersion { workflow: &run.workflow, protocol: run.protocol, number: run.version }
     }
 }
 
@@ -129,33 +109,12 @@ fn short(text: &str) -> String {
     task::cut(text, RUN_ERROR_BYTES_MAX).into()
 }
 
-/// A key and its value.
-type KeyedRow = (Vec<u8>, Vec<u8>);
-
-/// The first rows of a range.
-fn first_rows(rows: &impl Read, table: Table, range: KeyRange, most: usize) -> Result<Vec<KeyedRow>, Fault> {
-    let mut found = Vec::new();
-    if most == 0 {
-        return Ok(found);
-    }
-    rows.scan(table, range, &mut |key, value| {
-        found.push((key.to_vec(), value.to_vec()));
-        Ok(if found.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-    })?;
-    Ok(found)
-}
-
-/// The first key of a range.
-fn first_key(rows: &impl Read, table: Table, range: KeyRange) -> Result<Option<Vec<u8>>, Fault> {
-    Ok(first_rows(rows, table, range, 1)?.pop().map(|(key, _)| key))
-}
-
 /// Looks up a run.
 ///
 /// # Errors
 /// The database failed.
 pub fn find(rows: &impl Read, workflow: &str, id: &str) -> Result<Option<Run>, Fault> {
-    table::find(rows, Table::Runs, &key(workflow, id))
+    RUNS.get(rows, &RunKey::new(workflow, id))
 }
 
 /// Whether a run has failed, and operators are told. A call's error is an answer to its caller, as "not found" is.
@@ -169,10 +128,10 @@ pub fn may_view(rights: Rights<'_>, workflow: &str, id: &str) -> bool {
 }
 
 /// Loads a run and removes it from its indexes; [`put`] adds it again. Nothing else may load the run meanwhile.
-fn take(apply: &mut Apply<'_>, key: &[u8]) -> Result<Option<Run>, Fault> {
-    let Some(run) = table::find::<Run>(&apply.rows, Table::Runs, key)? else { return Ok(None) };
-    for (table, place) in index::of(&run, is_durable(apply)) {
-        apply.rows.remove(table, &place)?;
+fn take(apply: &mut Apply<'_>, key: &RunKey) -> Result<Option<Run>, Fault> {
+    let Some(run) = RUNS.get(&apply.rows, key)? else { return Ok(None) };
+    for slot in index::of(&run, is_durable(apply)) {
+        slot.remove(&mut apply.rows)?;
     }
     settings::count_stuck(apply, &run, -1)?;
     Ok(Some(run))
@@ -180,24 +139,24 @@ fn take(apply: &mut Apply<'_>, key: &[u8]) -> Result<Option<Run>, Fault> {
 
 /// [Takes](take) the run that a row of an index names. A row that does not follow from its run is reported and dropped,
 /// so that a sweep gets past it.
-fn take_listed(apply: &mut Apply<'_>, table: Table, (place, key): &KeyedRow) -> Result<Option<Run>, Fault> {
-    let Some(mut run) = take(apply, key)? else { return drop_listing(apply, table, place, key).map(|()| None) };
-    if !apply.has(format::CONTAINMENT) || check::index_keys(&run, true).contains(&(table, place.clone())) {
-        return Ok(Some(run));
+fn take_listed<K: Key>(apply: &mut Apply<'_>, listing: &OwnedRow<K, RunKey>) -> Result<Option<Run>, Fault> {
+    if let Some(mut run) = take(apply, &listing.value)? {
+        if !apply.has(format::CONTAINMENT) || check::index_slots(&run, true).contains(&listing.slot) {
+            return Ok(Some(run));
+        }
+        put(apply, &mut run)?;
     }
-    put(apply, &mut run)?;
-    drop_listing(apply, table, place, key).map(|()| None)
+    drop_listing(apply, &listing.slot, &listing.value)?;
+    Ok(None)
 }
 
-fn drop_listing(apply: &mut Apply<'_>, table: Table, place: &[u8], key: &[u8]) -> Result<(), Fault> {
-    let name = String::from_utf8_lossy(key);
-    let (workflow, id) = name.split_once('\0').unwrap_or_default();
-    apply
-        .found
-        .report(Subject::Run(workflow.into(), id.into()), format!("the table {:?} lists it wrongly", table.name()));
+fn drop_listing(apply: &mut Apply<'_>, slot: &Slot<RunKey>, key: &RunKey) -> Result<(), Fault> {
+    let table = slot.table;
+    let subject = Subject::Run(key.workflow().into(), key.id().into());
+    apply.found.report(subject, format!("the table {:?} lists it wrongly", table.name()));
     // Released members stop at such a row of these tables, and keep one of the others.
     if apply.has(format::CONTAINMENT) || matches!(table, Table::RunEnds | Table::CallEnds | Table::Objects) {
-        apply.rows.remove(table, place)?;
+        slot.remove(&mut apply.rows)?;
     }
     Ok(())
 }
@@ -206,12 +165,12 @@ fn drop_listing(apply: &mut Apply<'_>, table: Table, place: &[u8], key: &[u8]) -
 fn put(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     apply.head.run_changes += 1;
     run.change = apply.head.run_changes;
-    let key = key_of(run);
-    for (table, place) in index::of(run, is_durable(apply)) {
-        apply.rows.put(table, &place, &key)?;
+    let key = RunKey::of(run);
+    for slot in index::of(run, is_durable(apply)) {
+        slot.put(&mut apply.rows, &key)?;
     }
     settings::count_stuck(apply, run, 1)?;
-    apply.rows.put(Table::Runs, &key, &run.encode_to_vec())
+    RUNS.put(&mut apply.rows, &key, run)
 }
 
 /// Adds an entry to a run's journal, with the current time.
@@ -241,8 +200,8 @@ fn since(apply: &Apply<'_>, start_ms: u64) -> u64 {
 }
 
 fn store(apply: &mut Apply<'_>, run: &mut Run, entry: &RunEntry) -> Result<(), Fault> {
-    let row = entry.encode_to_vec();
-    apply.rows.put(Table::RunEntries, &entry_key(run.number, run.entries), &row)?;
+    let row = Encoded::new(entry);
+    RUN_ENTRIES.at(EntryKey { run: run.number, position: run.entries }).put_encoded(&mut apply.rows, &row)?;
     run.entries += 1;
     run.waits_for.clear();
     run.bytes += row.len() as u64;
@@ -272,25 +231,20 @@ fn append_result(apply: &mut Apply<'_>, run: &mut Run, mut entry: RunEntry) -> R
 /// Whether a run's journal has such an entry from position `from` on.
 fn has_entry(rows: &impl Read, run: &Run, from: u64, is_it: impl Fn(&RunEntry) -> bool) -> Result<bool, Fault> {
     let mut is_found = false;
-    table::each(rows, Table::RunEntries, journal_from(run, from), |entry| {
+    journal_from(run, from).each(rows, |entry| {
         is_found = is_it(&entry);
         Ok(if is_found { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
     Ok(is_found)
 }
 
-fn journal_from(run: &Run, from: u64) -> KeyRange {
-    (Bound::Included(entry_key(run.number, from)), Bound::Included(entry_key(run.number, u64::MAX)))
+fn journal_from(run: &Run, position: u64) -> Range<EntryKey, Proto<RunEntry>> {
+    RUN_ENTRIES.between(EntryKey { run: run.number, position }, EntryKey { run: run.number, position: u64::MAX })
 }
 
 /// The entries of a run's journal from position `from` on.
 fn tail(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, Fault> {
-    let mut found = Vec::new();
-    table::each(rows, Table::RunEntries, journal_from(run, from), |entry| {
-        found.push(entry);
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(found)
+    journal_from(run, from).values(rows)
 }
 
 /// Stores a pending call, in place of an earlier state of it.
@@ -309,7 +263,7 @@ fn count_pending(run: &Run, kind: run_entry::Kind) -> usize {
 fn clear(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     overflow::clear_tasks(apply, run)?;
     for place in 0..run.entries {
-        apply.rows.remove(Table::RunEntries, &entry_key(run.number, place))?;
+        RUN_ENTRIES.remove(&mut apply.rows, EntryKey { run: run.number, position: place })?;
     }
     apply.found.subtract(&mut apply.head.runs_bytes, run.bytes, &*run);
     count_journal(apply, run, -Delta::bytes(run.bytes))?;
@@ -323,10 +277,6 @@ fn steady(apply: &Apply<'_>) -> WallTime {
     calendar::steady_at(&apply.head, ClusterTime(apply.head.cluster_time_ms)).unwrap_or_default()
 }
 
-fn timer_key(due_ms: u64, run: u64, call: u64) -> Vec<u8> {
-    [number_key(due_ms), number_key(run), number_key(call)].concat()
-}
-
 /// Starts the timer of a call.
 fn set_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64) -> Result<(), Fault> {
     if run.timers.iter().any(|timer| timer.call == call) {
@@ -338,13 +288,13 @@ fn set_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64) -> R
 
 fn add_timer(apply: &mut Apply<'_>, run: &mut Run, timer: v1::RunTimer) -> Result<(), Fault> {
     run.timers.push(timer);
-    apply.rows.put(Table::RunTimers, &timer_key(timer.due_ms, run.number, timer.call), &key_of(run))
+    RUN_TIMERS.put(&mut apply.rows, TimerKey::of(run.number, &timer), &RunKey::of(run))
 }
 
 /// Removes the pending timers of a run's calls from number `first` on.
 fn clear_timers(apply: &mut Apply<'_>, run: &mut Run, first: u64) -> Result<(), Fault> {
     for timer in run.timers.extract_if(.., |timer| timer.call >= first) {
-        apply.rows.remove(Table::RunTimers, &timer_key(timer.due_ms, run.number, timer.call))?;
+        RUN_TIMERS.remove(&mut apply.rows, TimerKey::of(run.number, &timer))?;
     }
     Ok(())
 }
@@ -373,7 +323,7 @@ fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -
     let Some(parent) = run.parent.take() else { return Ok(()) };
     overflow::forget_child(apply, parent.number, run)?;
     let name = parent.name.unwrap_or_default();
-    let Some(mut waiting) = take(apply, &key(&name.workflow, &name.id))? else { return Ok(()) };
+    let Some(mut waiting) = take(apply, &RunKey::new(&name.workflow, &name.id))? else { return Ok(()) };
     if waiting.number == parent.number && !is_ended(&waiting) {
         let listed = waiting.children.len();
         waiting.children.retain(|child| (&child.workflow, &child.id) != (&run.workflow, &run.id));

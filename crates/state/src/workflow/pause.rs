@@ -4,8 +4,9 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::proto::v1::{ChangeRunReply, Run, RunState};
 
 use super::change::Answer;
-use super::{has_large_runs, host, is_ended, key, missing, object, put, quarantine, take};
+use super::{has_large_runs, host, is_ended, missing, object, put, quarantine, take};
 use crate::machine::Apply;
+use crate::schema::RunKey;
 
 /// Whether the run has changed, or the end of a sentence that says why it cannot.
 type Changed = Result<Result<bool, String>, Fault>;
@@ -17,7 +18,7 @@ pub(super) fn change(
     id: &str,
     verb: impl FnOnce(&mut Apply<'_>, &mut Run) -> Changed,
 ) -> Answer {
-    let Some(mut run) = take(apply, &key(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
+    let Some(mut run) = take(apply, &RunKey::new(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
     let changed = verb(apply, &mut run)?;
     put(apply, &mut run)?;
     Ok(match changed {

@@ -13,22 +13,20 @@
 use cairn_model::error::Fault;
 use cairn_model::limits::{RUN_LOSSES_CEILING, RUN_LOSSES_MAX, TURN_RUNS_MAX};
 use cairn_model::proto::v1::{Run, RunHost, RunState};
-pub(crate) use cairn_model::rules::workflow::is_on_trial;
-use cairn_model::table::{Table, prefix_range};
 
-use super::index::Tag;
-use super::{first_rows, has_large_runs, object, put, settings, take};
+use super::{has_large_runs, object, put, settings, take};
 use crate::machine::Apply;
-use crate::table::{self, number_key};
+use crate::schema::{RUNS, RUNS_HOSTED, RunKey, STUCK_RUNS, SUSPECT_RUNS, SuspectKey};
+use crate::table::OwnedRow;
 
 const STRIKES_MAX: u32 = 2;
 
 /// Weighs the evidence of a host that was just lost, before its runs are reassigned.
 pub(super) fn judge(apply: &mut Apply<'_>, host: &mut RunHost) -> Result<(), Fault> {
-    let id = number_key(host.id);
-    let on_trial = first_rows(&apply.rows, Table::RunIndexes, Tag::Suspect.range(&[&id, &[1]]), TURN_RUNS_MAX)?;
-    let Some((_, last)) = on_trial.last() else { return Ok(()) };
-    let is_sole_suspect = first_rows(&apply.rows, Table::RunIndexes, Tag::Suspect.range(&[&id]), 2)?.len() == 1;
+    let first_on_trial = SuspectKey { host: host.id, is_on_trial: true, marked: 0, run: 0 };
+    let on_trial = SUSPECT_RUNS.under(host.id).from(first_on_trial).take(&apply.rows, TURN_RUNS_MAX)?;
+    let Some(OwnedRow { value: last, .. }) = on_trial.last() else { return Ok(()) };
+    let is_sole_suspect = SUSPECT_RUNS.under(host.id).count(&apply.rows, 2)? == 1;
     let strikes = match is_sole_suspect {
         true if was_alone(apply, host, last)? => STRIKES_MAX,
         true => 1,
@@ -42,7 +40,7 @@ pub(super) fn judge(apply: &mut Apply<'_>, host: &mut RunHost) -> Result<(), Fau
         return Ok(());
     }
     host.explained = [&run.lost_hosts[..], &[host.id]].concat();
-    for (_, key) in first_rows(&apply.rows, Table::RunIndexes, Tag::Suspect.range(&[]), TURN_RUNS_MAX)? {
+    for OwnedRow { value: key, .. } in SUSPECT_RUNS.all().take(&apply.rows, TURN_RUNS_MAX)? {
         if key != *last
             && let Some(mut neighbour) = take(apply, &key)?
         {
@@ -62,10 +60,10 @@ fn acquit(run: &mut Run, explained: &[u64]) {
 }
 
 /// Whether no other run executed on the host. False if the host has too many runs to check.
-fn was_alone(apply: &Apply<'_>, host: &RunHost, suspect: &[u8]) -> Result<bool, Fault> {
-    let hosted = first_rows(&apply.rows, Table::RunsHosted, prefix_range(&number_key(host.id)), TURN_RUNS_MAX)?;
-    for (_, key) in hosted.iter().filter(|(_, key)| key != suspect) {
-        let other = table::find::<Run>(&apply.rows, Table::Runs, key)?;
+fn was_alone(apply: &Apply<'_>, host: &RunHost, suspect: &RunKey) -> Result<bool, Fault> {
+    let hosted = RUNS_HOSTED.under(host.id).take(&apply.rows, TURN_RUNS_MAX)?;
+    for row in hosted.iter().filter(|row| row.value != *suspect) {
+        let other = RUNS.get(&apply.rows, &row.value)?;
         if other.is_some_and(|other| other.state() == RunState::Running && !other.idle) {
             return Ok(false);
         }
@@ -109,13 +107,16 @@ pub(super) fn clear(run: &mut Run) {
 pub(super) fn pardon(apply: &mut Apply<'_>, host: &RunHost, explained: &[u64]) -> Result<(), Fault> {
     let mut workflows: Vec<&str> = host.serves.iter().map(|served| &*served.workflow).collect();
     workflows.dedup();
-    let own = workflows.iter().map(|workflow| Tag::Stuck.range(&[workflow.as_bytes(), &[0]]));
-    let mut left = TURN_RUNS_MAX;
+    let mut ranges: Vec<_> = workflows.iter().map(|workflow| STUCK_RUNS.under(workflow)).collect();
     // A culprit's earlier hosts may have served other workflows than its last.
-    for stuck in own.chain((!host.explained.is_empty()).then(|| Tag::Stuck.range(&[]))) {
-        for (_, key) in first_rows(&apply.rows, Table::RunIndexes, stuck, left)? {
+    if !host.explained.is_empty() {
+        ranges.push(STUCK_RUNS.all());
+    }
+    let mut left = TURN_RUNS_MAX;
+    for stuck in ranges {
+        for OwnedRow { value: key, .. } in stuck.take(&apply.rows, left)? {
             left -= 1;
-            if table::find::<Run>(&apply.rows, Table::Runs, &key)?.is_some_and(|run| explained.contains(&run.lost_host))
+            if RUNS.get(&apply.rows, &key)?.is_some_and(|run| explained.contains(&run.lost_host))
                 && let Some(mut run) = take(apply, &key)?
             {
                 resume(apply, &mut run)?;

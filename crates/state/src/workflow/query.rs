@@ -1,29 +1,29 @@
 //! Reads runs, their journals and their counts.
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
 use cairn_model::error::Fault;
 use cairn_model::limits::{RUN_PAGE_BYTES, RUNS_PAGE_MAX};
-use cairn_model::proto::v1::{self, Run, RunEntry, RunHost, RunName, RunState};
-use cairn_model::rules::workflow;
-use cairn_model::rules::workflow::matches;
-use cairn_model::rules::workflow::object;
-use cairn_model::table::{Read, Table};
+use cairn_model::proto::v1::{self, Run, RunEntry, RunName, RunState};
+use cairn_model::rules::workflow::{self, matches, object};
+use cairn_model::table::Read;
 use prost::Message;
 
-use super::index::Tag;
-use super::{entry_key, find, key};
-use crate::table::{self, number_key};
+use super::find;
+use crate::schema::{
+    BLOCKED_RUNS, EntryKey, FAILED_RUNS, HostedKey, RETRYING_RUNS, RUN_ENTRIES, RUN_HOSTS, RUNS, RUNS_HOSTED,
+    RUNS_WAITING, RunKey, STUCK_RUNS, TimedRunKey, WORKFLOWS,
+};
+use crate::table::{Key, Proto, Range};
 
 /// The entries of a run's journal from position `from`: as many as fit into a page, and at least one if there is one.
 ///
 /// # Errors
 /// The database failed.
 pub fn entries(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, Fault> {
-    let range = (Bound::Included(entry_key(run.number, from)), Bound::Excluded(entry_key(run.number, u64::MAX)));
     let (mut found, mut bytes) = (Vec::new(), 0);
-    table::each(rows, Table::RunEntries, range, |entry: RunEntry| {
+    super::journal_from(run, from).each(rows, |entry| {
         bytes += entry.encoded_len();
         if !found.is_empty() && bytes > RUN_PAGE_BYTES {
             return Ok(ControlFlow::Break(()));
@@ -36,7 +36,7 @@ pub fn entries(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, 
 
 /// The entry at a position of a run's journal.
 pub fn entry(rows: &impl Read, run: &Run, place: u64) -> Result<Option<RunEntry>, Fault> {
-    table::find(rows, Table::RunEntries, &entry_key(run.number, place))
+    RUN_ENTRIES.get(rows, EntryKey { run: run.number, position: place })
 }
 
 /// A run, a page of its journal, and the label of its workflow host.
@@ -45,7 +45,7 @@ pub fn entry(rows: &impl Read, run: &Run, place: u64) -> Result<Option<RunEntry>
 /// The database failed.
 pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::GetRunReply, Fault> {
     let Some(run) = find(rows, &asked.workflow, &asked.id)? else { return Ok(v1::GetRunReply::default()) };
-    let host: Option<RunHost> = table::find(rows, Table::RunHosts, &number_key(run.host))?;
+    let host = RUN_HOSTS.get(rows, run.host)?;
     let host = match host {
         Some(host) => host.label,
         None if run.state() != RunState::Running => String::new(),
@@ -70,9 +70,9 @@ pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::
     Ok(v1::GetRunReply { entries, host, run: Some(as_shown(head, run)), may_change: false })
 }
 
-/// The keys of a workflow's runs, or for an empty name of all.
-pub fn range_of(workflow: &str) -> table::KeyRange {
-    if workflow.is_empty() { table::ALL } else { table::prefix_range(&key(workflow, "")) }
+/// A workflow's runs, or for an empty name all runs.
+pub fn runs_of(workflow: &str) -> Range<&'static RunKey, Proto<Run>> {
+    if workflow.is_empty() { RUNS.all() } else { RUNS.under(workflow) }
 }
 
 /// Limit on the runs scanned for one page.
@@ -83,11 +83,13 @@ const SCANNED_MAX: usize = 10_000;
 /// # Errors
 /// The database failed.
 pub fn list(head: &v1::Head, rows: &impl Read, asked: &v1::ListRuns) -> Result<v1::ListRunsReply, Fault> {
-    let (start, end) = range_of(&asked.workflow);
-    let start = asked.after.as_ref().map_or(start, |after| Bound::Excluded(key(&after.workflow, &after.id)));
+    let mut range = runs_of(&asked.workflow);
+    if let Some(after) = &asked.after {
+        range = range.after(&RunKey::new(&after.workflow, &after.id));
+    }
     let (mut runs, mut scanned, mut next) = (Vec::new(), 0, None);
     let mut bytes = 0;
-    table::each(rows, Table::Runs, (start, end), |run: Run| {
+    range.each(rows, |run| {
         scanned += 1;
         let name = RunName { workflow: run.workflow.clone(), id: run.id.clone() };
         if matches(asked, &run) {
@@ -109,19 +111,13 @@ pub fn list(head: &v1::Head, rows: &impl Read, asked: &v1::ListRuns) -> Result<v
 /// # Errors
 /// The database failed.
 pub fn changed(rows: &impl Read, host: u64, after: u64, most: usize) -> Result<(Vec<Run>, u64), Fault> {
-    let place = |change: u64| [number_key(host), number_key(change)].concat();
-    let (mut keys, mut last) = (Vec::new(), after);
-    rows.scan(
-        Table::RunsHosted,
-        (Bound::Excluded(place(after)), Bound::Included(place(u64::MAX))),
-        &mut |place, key| {
-            last = table::key_number(&place[8..])?;
-            keys.push(key.to_vec());
-            Ok(if keys.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-        },
-    )?;
-    let runs = keys.iter().filter_map(|key| table::find(rows, Table::Runs, key).transpose());
-    Ok((runs.collect::<Result<_, _>>()?, last))
+    let mut runs = Vec::new();
+    let mut last = after;
+    for row in RUNS_HOSTED.under(host).after(HostedKey { host, change: after }).take(rows, most.max(1))? {
+        last = row.key()?.change;
+        runs.extend(RUNS.get(rows, &row.value)?);
+    }
+    Ok((runs, last))
 }
 
 /// Whether a workflow host is registered, belongs to this user, and has not lost its lease.
@@ -129,7 +125,7 @@ pub fn changed(rows: &impl Read, host: u64, after: u64, most: usize) -> Result<(
 /// # Errors
 /// The database failed.
 pub fn has_host(rows: &impl Read, host: u64, user: &str) -> Result<bool, Fault> {
-    let row: Option<RunHost> = table::find(rows, Table::RunHosts, &number_key(host))?;
+    let row = RUN_HOSTS.get(rows, host)?;
     Ok(row.is_some_and(|row| !row.gone && row.user == user))
 }
 
@@ -159,20 +155,17 @@ pub struct Counts {
 /// Counts the runs of each workflow. It scans index keys, and no runs.
 pub fn counts(rows: &impl Read) -> Result<BTreeMap<String, Counts>, Fault> {
     let mut all = BTreeMap::new();
-    table::each(rows, Table::Workflows, table::ALL, |row: v1::WorkflowRow| {
+    WORKFLOWS.all().each(rows, |row| {
         all.insert(row.name, Counts { queued: row.queued, failed: row.failed, ..Counts::default() });
         Ok(ControlFlow::Continue(()))
     })?;
-    let mut count = |table, prefix: &[u8], of: fn(&mut Counts) -> &mut u64| {
-        rows.scan(table, table::prefix_range(prefix), &mut |key, _| {
-            let name = key[prefix.len()..].split(|byte| !byte.is_ascii_graphic()).next().unwrap_or_default();
-            *of(all.entry(String::from_utf8_lossy(name).into_owned()).or_default()) += 1;
-            Ok(ControlFlow::Continue(()))
-        })
+    let mut count = |workflow: &str, counter: fn(&mut Counts) -> &mut u64| {
+        *counter(all.entry(workflow.into()).or_default()) += 1;
+        Ok(())
     };
-    count(Table::RunsWaiting, &[], |counts| &mut counts.hostless)?;
-    count(Table::RunIndexes, &Tag::Stuck.key(&[]), |counts| &mut counts.stuck)?;
-    count(Table::RunIndexes, &Tag::Blocked.key(&[]), |counts| &mut counts.blocked)?;
+    RUNS_WAITING.all().for_each(rows, |row| count(row.key()?.version.workflow, |counts| &mut counts.hostless))?;
+    STUCK_RUNS.all().for_each(rows, |row| count(row.key()?.workflow, |counts| &mut counts.stuck))?;
+    BLOCKED_RUNS.all().for_each(rows, |row| count(row.key()?.workflow, |counts| &mut counts.blocked))?;
     Ok(all)
 }
 
@@ -193,22 +186,23 @@ pub enum Indexed {
 
 /// For each workflow with such runs: their number, and the last of them.
 pub fn indexed(rows: &impl Read, which: Indexed) -> Result<Vec<(u64, Run)>, Fault> {
-    let (table, range) = match which {
-        Indexed::Stuck => (Table::RunIndexes, Tag::Stuck.range(&[])),
-        Indexed::Hostless => (Table::RunsWaiting, table::ALL),
-        Indexed::Blocked => (Table::RunIndexes, Tag::Blocked.range(&[])),
-        Indexed::Retrying => (Table::RunIndexes, Tag::Retrying.range(&[])),
-        Indexed::FailedSince(ms) => {
-            (Table::RunIndexes, (Bound::Included(Tag::Failed.key(&[&number_key(ms)])), Tag::Failed.range(&[]).1))
-        }
-    };
-    let mut found = BTreeMap::<Vec<u8>, (u64, Vec<u8>)>::new();
-    rows.scan(table, range, &mut |_, key| {
-        let (count, last) = found.entry(key.split(|byte| *byte == 0).next().unwrap_or_default().into()).or_default();
+    match which {
+        Indexed::Stuck => by_workflow(rows, STUCK_RUNS.all()),
+        Indexed::Hostless => by_workflow(rows, RUNS_WAITING.all()),
+        Indexed::Blocked => by_workflow(rows, BLOCKED_RUNS.all()),
+        Indexed::Retrying => by_workflow(rows, RETRYING_RUNS.all()),
+        Indexed::FailedSince(at_ms) => by_workflow(rows, FAILED_RUNS.all().from(TimedRunKey { at_ms, run: 0 })),
+    }
+}
+
+fn by_workflow<K: Key>(rows: &impl Read, index: Range<K, RunKey>) -> Result<Vec<(u64, Run)>, Fault> {
+    let mut found = BTreeMap::<String, (u64, RunKey)>::new();
+    index.for_each(rows, |row| {
+        let key = row.value()?;
+        let (count, last) = found.entry(key.workflow().into()).or_default();
         *count += 1;
-        key.clone_into(last);
-        Ok(ControlFlow::Continue(()))
+        *last = key;
+        Ok(())
     })?;
-    let load = |(count, key): (u64, Vec<u8>)| Ok((count, table::find(rows, Table::Runs, &key)?.unwrap_or_default()));
-    found.into_values().map(load).collect()
+    found.into_values().map(|(count, last)| Ok((count, RUNS.get(rows, &last)?.unwrap_or_default()))).collect()
 }

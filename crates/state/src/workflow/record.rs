@@ -11,19 +11,16 @@ use cairn_model::proto::v1::{
     self, PendingCall, RecordRuns, RecordRunsReply, Run, RunEnd, RunEntry, RunHost, RunRecord, RunState,
 };
 use cairn_model::rules::workflow::{Bounds, child_call_name, is_ended};
-use cairn_model::table::Table;
 
-use super::effect::Outcome;
+use super::effect::{self, Outcome};
 use super::{
-    append, clear, clear_timers, count_pending, effect, end, entry_key, has_large_runs, host, is_durable, key, object,
-    overflow, put, quarantine, set_pending, set_timer, short, space, tail, take, timer_key,
+    append, clear, clear_timers, count_pending, end, has_large_runs, host, is_durable, object, overflow, put,
+    quarantine, set_pending, set_timer, short, space, tail, take,
 };
-use crate::damage;
-use crate::damage::Subject;
-use crate::format;
+use crate::damage::{self, Subject};
 use crate::machine::Apply;
-
-use crate::{calendar, table};
+use crate::schema::{EntryKey, RUN_ENTRIES, RUN_TIMERS, RUNS, RunKey, TimerKey};
+use crate::{calendar, format};
 
 pub(crate) fn record(
     apply: &mut Apply<'_>,
@@ -41,8 +38,8 @@ pub(crate) fn record(
     let mut reply = RecordRunsReply::default();
     for record in request.records.iter().take(RUN_RECORDS_MAX) {
         let name = record.run.clone().unwrap_or_default();
-        let key = key(&name.workflow, &name.id);
-        let found: Option<Run> = table::find(&apply.rows, Table::Runs, &key)?;
+        let key = RunKey::new(&name.workflow, &name.id);
+        let found = RUNS.get(&apply.rows, &key)?;
         let is_current = |run: &Run| run.host == request.host && run.fence == record.fence && !is_ended(run);
         match found.filter(is_current) {
             None => reply.fenced.push(record.fence),
@@ -151,7 +148,7 @@ fn apply_record(
         Said::Woken(_) => {
             if let Some(at) = run.timers.iter().position(|timer| timer.call == record.call) {
                 let timer = run.timers.remove(at);
-                apply.rows.remove(Table::RunTimers, &timer_key(timer.due_ms, run.number, timer.call))?;
+                RUN_TIMERS.remove(&mut apply.rows, TimerKey::of(run.number, &timer))?;
             }
             run.pending.retain(|pending| pending.call != record.call || pending.kind() != Kind::Step);
             if run.has_large_limits {
@@ -298,7 +295,7 @@ fn restart(apply: &mut Apply<'_>, run: &mut Run, end: &RunEnd) -> Result<(), Fau
     let mut listed = BTreeSet::new();
     let is_unbounded = !apply.has(format::CONTAINMENT);
     for place in end.unused.iter().filter(|place| is_unbounded || **place < end.seen && listed.insert(**place)) {
-        let entry: Option<RunEntry> = table::find(&apply.rows, Table::RunEntries, &entry_key(run.number, *place))?;
+        let entry = RUN_ENTRIES.get(&apply.rows, EntryKey { run: run.number, position: *place })?;
         unused.extend(entry.filter(|it| it.kind() == Kind::Signal || it.kind() == Kind::Cancel && is_durable(apply)));
     }
     let unseen = tail(&apply.rows, run, end.seen)?;

@@ -10,10 +10,11 @@ use cairn_model::rules::workflow::{is_ended, pending_calls};
 
 use super::change::{Answer, check_live};
 use super::{
-    clear, clear_timers, effect, find, key, missing, overflow, put, quarantine, retention, settings, store, tail, take,
+    clear, clear_timers, effect, find, missing, overflow, put, quarantine, retention, settings, store, tail, take,
 };
 use crate::machine::Apply;
 use crate::namespace::account::{self, Growth};
+use crate::schema::RunKey;
 use crate::task;
 
 pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetRun) -> Answer {
@@ -34,7 +35,7 @@ pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetR
         Err(reject) => return Ok(Err(reject)),
     };
     detach_children(apply, &run, first)?;
-    let Some(mut run) = take(apply, &key(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
+    let Some(mut run) = take(apply, &RunKey::new(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
     sometimes!("a run was reset");
     // The handler may await them again.
     run.pending.extend(dropped);

@@ -2,47 +2,46 @@
 //!
 //! Calls and workflows are kept and counted apart, so that neither displaces the other.
 
-use std::ops::Bound::Included;
-
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{
     CALL_KEPT, RUN_KEPT, RUN_KEPT_MIN, RUNS_BYTES_MAX, RUNS_ENDED_KEPT, TURN_ENTRIES_MAX, TURN_RUNS_MAX,
 };
 use cairn_model::proto::v1::{ChangeRunReply, Head, Run};
 use cairn_model::rules::workflow::is_ended;
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 use cairn_model::time::WallTime;
 
-use super::index::Tag;
-use super::take_listed;
-use super::{clear, first_key, first_rows, is_durable, key, key_of, missing, object, put, settings, signal, take};
+use super::{clear, is_durable, missing, object, put, settings, signal, take, take_listed};
 use crate::machine::Apply;
 use crate::namespace::account::{self, Delta, Growth};
 use crate::namespace::store;
-use crate::table::{ALL, key_number, number_key};
+use crate::schema::{CALL_ENDS, CHARGED_RUNS, ChargedKey, RUN_ENDS, RUNS, RunKey, RunsByTime, TimedRunKey};
+use crate::table::Slot;
 use crate::{calendar, format};
 
 const KEPT_MS: u64 = RUN_KEPT.as_millis() as u64;
 
 /// In the order in which they give way when journals take too many bytes.
-const ENDS: [Table; 2] = [Table::CallEnds, Table::RunEnds];
+const ENDS: [RunsByTime; 2] = [CALL_ENDS, RUN_ENDS];
 
-pub(super) fn ends_of(run: &Run) -> Table {
-    if object::is_call(run) { Table::CallEnds } else { Table::RunEnds }
+/// An ended run's row in its table of ends.
+pub(super) fn end_slot(run: &Run) -> Slot<RunKey> {
+    let ends = if object::is_call(run) { CALL_ENDS } else { RUN_ENDS };
+    ends.at(end_key(run))
 }
 
 /// A run's key in its table of ends. Its time is a day before the deletion, which by default is the end.
-pub(super) fn end_key(run: &Run) -> Vec<u8> {
-    let time = if run.forget_at_ms == 0 { run.ended_at_ms } else { run.forget_at_ms.saturating_sub(KEPT_MS) };
-    [number_key(time), number_key(run.number)].concat()
+fn end_key(run: &Run) -> TimedRunKey {
+    let at_ms = if run.forget_at_ms == 0 { run.ended_at_ms } else { run.forget_at_ms.saturating_sub(KEPT_MS) };
+    TimedRunKey { at_ms, run: run.number }
 }
 
-fn is_old(end_key: &[u8], now: WallTime) -> Result<bool, Fault> {
-    Ok(now.0.saturating_sub(key_number(&end_key[..8])?) >= KEPT_MS)
+fn is_old(end: TimedRunKey, now: WallTime) -> bool {
+    now.0.saturating_sub(end.at_ms) >= KEPT_MS
 }
 
 /// Whether ended runs are to be deleted before their time.
-fn is_crowded(head: &Head, ends: Table) -> bool {
+fn is_crowded(head: &Head, ends: RunsByTime) -> bool {
     let needs_bytes = head.format >= format::DURABLE_RUNS && head.runs_bytes > RUNS_BYTES_MAX / 10 * 9;
     let calls = object::counters(head).calls_ended;
     let workflows = if head.format >= format::CONTAINMENT {
@@ -50,14 +49,15 @@ fn is_crowded(head: &Head, ends: Table) -> bool {
     } else {
         head.runs_ended.wrapping_sub(calls)
     };
-    let count = if ends == Table::CallEnds { calls } else { workflows };
-    count > RUNS_ENDED_KEPT || needs_bytes && count > 0 && (ends == Table::CallEnds || calls == 0)
+    let are_calls = ends.table == CALL_ENDS.table;
+    let count = if are_calls { calls } else { workflows };
+    count > RUNS_ENDED_KEPT || needs_bytes && count > 0 && (are_calls || calls == 0)
 }
 
 pub(super) fn is_due(head: &Head, rows: &impl Read, now: WallTime) -> Result<bool, Fault> {
     for ends in ENDS {
-        if let Some(key) = first_key(rows, ends, ALL)?
-            && (is_crowded(head, ends) || is_old(&key, now)?)
+        if let Some(oldest) = ends.all().first(rows)?
+            && (is_crowded(head, ends) || is_old(oldest.key()?, now))
         {
             return Ok(true);
         }
@@ -89,12 +89,12 @@ fn schedule(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
         configured => configured,
     };
     run.forget_at_ms = if retention_ms == 0 { 0 } else { run.ended_at_ms + retention_ms };
-    apply.rows.put(ends_of(run), &end_key(run), &key_of(run))
+    end_slot(run).put(&mut apply.rows, &RunKey::of(run))
 }
 
 /// Counts an ended run as live again.
 pub(super) fn revive(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
-    apply.rows.remove(Table::RunEnds, &end_key(run))?;
+    RUN_ENDS.remove(&mut apply.rows, end_key(run))?;
     (run.ended_at_ms, run.forget_at_ms) = (0, 0);
     apply.found.subtract(&mut apply.head.runs_ended, 1, &*run);
     apply.head.runs_live += 1;
@@ -122,13 +122,13 @@ fn evict(apply: &mut Apply<'_>, namespace: &str) -> Result<Result<(), Reject>, F
     let mut used = account::of_namespace(&apply.rows, namespace)?;
     let mut rows = 0;
     for is_call in [true, false] {
-        let ended_at = |ms| Included(Tag::Charged.key(&[namespace.as_bytes(), &[0, is_call.into()], &number_key(ms)]));
+        let ended_at = |ended_at_ms| ChargedKey { namespace, is_call, ended_at_ms, run: 0 };
         // An ended workflow still has its state, which must go before new state is refused at nine tenths.
         while used.stored_bytes + used.ended_bytes > max / 10 * 8
             && rows < TURN_ENTRIES_MAX
-            && let Some(row) = first_rows(&apply.rows, Table::RunIndexes, (ended_at(0), ended_at(latest)), 1)?.pop()
+            && let Some(row) = CHARGED_RUNS.between(ended_at(0), ended_at(latest)).first(&apply.rows)?
         {
-            let Some(mut run) = take_listed(apply, Table::RunIndexes, &row)? else { continue };
+            let Some(mut run) = take_listed(apply, &row)? else { continue };
             rows += run.entries + run.signal_keys.min(TURN_ENTRIES_MAX);
             remove(apply, &mut run)?;
             used = account::of_namespace(&apply.rows, namespace)?;
@@ -143,26 +143,30 @@ fn evict(apply: &mut Apply<'_>, namespace: &str) -> Result<Result<(), Reject>, F
 
 /// Handles up to `most` ended runs whose time has come, and returns their number.
 pub(super) fn forget(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
-    ENDS.into_iter().try_fold(0, |handled, ends| Ok(handled + forget_of(apply, ends, most - handled)?))
+    let mut handled = 0;
+    for ends in ENDS {
+        handled += forget_of(apply, ends, most - handled)?;
+    }
+    Ok(handled)
 }
 
-fn forget_of(apply: &mut Apply<'_>, ends: Table, most: usize) -> Result<usize, Fault> {
+fn forget_of(apply: &mut Apply<'_>, ends: RunsByTime, most: usize) -> Result<usize, Fault> {
     let now = calendar::now(&apply.head).unwrap_or_default();
     let (mut handled, mut rows) = (0, 0);
     while handled < most
-        && let Some((place, key)) = first_rows(&apply.rows, ends, ALL, 1)?.pop()
+        && let Some(oldest) = ends.all().first(&apply.rows)?
     {
         let is_crowded = is_crowded(&apply.head, ends);
-        if !is_old(&place, now)? && !is_crowded || rows >= TURN_ENTRIES_MAX {
+        if !is_old(oldest.key()?, now) && !is_crowded || rows >= TURN_ENTRIES_MAX {
             break;
         }
         handled += 1;
-        let Some(mut run) = take_listed(apply, ends, &(place.clone(), key))? else { continue };
+        let Some(mut run) = take_listed(apply, &oldest)? else { continue };
         if is_durable(apply) && !is_crowded {
             // The retention may have been raised since the end.
-            apply.rows.remove(ends, &place)?;
+            oldest.slot.remove(&mut apply.rows)?;
             schedule(apply, &mut run)?;
-            if !is_old(&end_key(&run), now)? {
+            if !is_old(end_key(&run), now) {
                 put(apply, &mut run)?;
                 continue;
             }
@@ -182,7 +186,7 @@ pub(super) fn delete(apply: &mut Apply<'_>, workflow: &str, id: &str) -> Result<
         }
         Some(_) => {}
     }
-    let Some(mut run) = take(apply, &key(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
+    let Some(mut run) = take(apply, &RunKey::new(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
     remove(apply, &mut run)?;
     Ok(Ok(ChangeRunReply { number: run.number, ..ChangeRunReply::default() }))
 }
@@ -194,8 +198,8 @@ fn remove(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     if object::is_call(run) {
         apply.found.subtract(&mut apply.head.objects.get_or_insert_default().calls_ended, 1, &*run);
     }
-    apply.rows.remove(ends_of(run), &end_key(run))?;
-    apply.rows.remove(Table::Runs, &key_of(run))?;
+    end_slot(run).remove(&mut apply.rows)?;
+    RUNS.remove(&mut apply.rows, &RunKey::of(run))?;
     apply.found.subtract(&mut apply.head.runs_ended, 1, &*run);
     if object::is_deployed(run) { object::release_name(apply, &run.workflow) } else { Ok(()) }
 }

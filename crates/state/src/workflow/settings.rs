@@ -2,31 +2,26 @@
 //! are admitted in the order of their starts.
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::FAILURE_EVENTS_MAX;
 use cairn_model::proto::v1::{ConfigureWorkflow, Event, Run, RunState, WorkflowRow};
 use cairn_model::rules::workflow::is_ended;
 use cairn_model::table::{Read, Table};
-use prost::Message;
 
-use super::index::Tag;
-use super::{
-    first_key, first_rows, has_large_runs, host, index, is_durable, is_reported_failure, key_of, object, put,
-    take_listed,
-};
+use super::{has_large_runs, host, index, is_durable, is_reported_failure, object, put, take_listed};
+use crate::event;
 use crate::machine::Apply;
-use crate::table::ALL;
-use crate::{event, table};
+use crate::schema::{QUEUED_RUNS, RUNS, RunKey, STUCK_RUNS, WORKFLOWS, WorkflowRunKey};
 
 pub(super) fn find(rows: &impl Read, workflow: &str) -> Result<WorkflowRow, Fault> {
-    let found = table::find(rows, Table::Workflows, workflow.as_bytes())?;
+    let found = WORKFLOWS.get(rows, workflow)?;
     Ok(found.unwrap_or_else(|| WorkflowRow { name: workflow.into(), ..WorkflowRow::default() }))
 }
 
 pub(super) fn write(apply: &mut Apply<'_>, row: &WorkflowRow) -> Result<(), Fault> {
-    apply.rows.put(Table::Workflows, row.name.as_bytes(), &row.encode_to_vec())
+    WORKFLOWS.put(&mut apply.rows, &row.name, row)
 }
 
 /// Gives a workflow its row, so that its metrics exist before its first run.
@@ -79,8 +74,8 @@ pub(super) fn count_stuck(apply: &mut Apply<'_>, run: &Run, delta: i64) -> Resul
 
 /// Counts the runs that became stuck before format 8.
 pub(crate) fn count_all_stuck(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    for (_, key) in first_rows(&apply.rows, Table::RunIndexes, Tag::Stuck.range(&[]), usize::MAX)? {
-        let run = table::find(&apply.rows, Table::Runs, &key)?;
+    for key in STUCK_RUNS.all().values(&apply.rows)? {
+        let run = RUNS.get(&apply.rows, &key)?;
         count_stuck(apply, &run.unwrap_or_default(), 1)?;
     }
     Ok(())
@@ -152,12 +147,15 @@ fn note_failure(apply: &mut Apply<'_>, row: &mut WorkflowRow, run: &Run) -> Resu
 
 /// The workflows that have both queued runs and room.
 pub(super) fn admissible(rows: &impl Read) -> Result<Vec<WorkflowRow>, Fault> {
-    let (mut start, end) = Tag::Queued.range(&[]);
     let mut found = Vec::new();
-    while let Some(key) = first_key(rows, Table::RunIndexes, (start, end.clone()))? {
-        let name = &key[1..key.len() - 9];
-        found.extend(Some(find(rows, &String::from_utf8_lossy(name))?).filter(|row| room(row) > 0));
-        start = Bound::Included(Tag::Queued.key(&[name, &[1]]));
+    let mut rest = QUEUED_RUNS.all();
+    while let Some(queued) = rest.first(rows)? {
+        let workflow = queued.key()?.workflow;
+        let row = find(rows, workflow)?;
+        if room(&row) > 0 {
+            found.push(row);
+        }
+        rest = QUEUED_RUNS.all().after(WorkflowRunKey { workflow, run: u64::MAX });
     }
     Ok(found)
 }
@@ -168,9 +166,8 @@ pub(super) fn admit_queued(apply: &mut Apply<'_>, most: usize) -> Result<usize, 
     for mut row in admissible(&apply.rows)? {
         let count = room(&row).min((most - admitted) as u64) as usize;
         let newest = host::newest(apply, &row.name)?;
-        let queue = Tag::Queued.range(&[row.name.as_bytes(), &[0]]);
-        for listing in first_rows(&apply.rows, Table::RunIndexes, queue, count)? {
-            let Some(mut run) = take_listed(apply, Table::RunIndexes, &listing)? else { continue };
+        for listing in QUEUED_RUNS.under(&row.name).take(&apply.rows, count)? {
+            let Some(mut run) = take_listed(apply, &listing)? else { continue };
             sometimes!("a queued run was admitted");
             run.is_queued = false;
             // The version that was the newest at its start may be retired by now.
@@ -188,14 +185,23 @@ pub(super) fn admit_queued(apply: &mut Apply<'_>, most: usize) -> Result<usize, 
 
 /// Builds the counters and indexes of format 7 for the runs of earlier formats.
 pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    let (mut live, mut keys) = (BTreeMap::<String, u64>::new(), Vec::new());
-    table::each(&apply.rows, Table::Runs, ALL, |run: Run| {
-        let added = index::of(&run, true).into_iter().filter(|(table, _)| *table == Table::RunIndexes);
-        keys.extend(added.map(|(_, place)| (place, key_of(&run))));
+    let mut live = BTreeMap::<String, u64>::new();
+    let mut listings = Vec::new();
+    RUNS.all().each(&apply.rows, |run| {
+        for slot in index::of(&run, true) {
+            // The earlier formats have the other tables already.
+            if slot.table == Table::RunIndexes {
+                listings.push((slot, RunKey::of(&run)));
+            }
+        }
         *live.entry(run.workflow.clone()).or_default() += u64::from(!is_ended(&run));
         Ok(ControlFlow::Continue(()))
     })?;
-    keys.iter().try_for_each(|(place, key)| apply.rows.put(Table::RunIndexes, place, key))?;
-    live.into_iter()
-        .try_for_each(|(name, admitted)| write(apply, &WorkflowRow { name, admitted, ..WorkflowRow::default() }))
+    for (slot, key) in listings {
+        slot.put(&mut apply.rows, &key)?;
+    }
+    for (name, admitted) in live {
+        write(apply, &WorkflowRow { name, admitted, ..WorkflowRow::default() })?;
+    }
+    Ok(())
 }

@@ -6,28 +6,26 @@ use cairn_model::error_text::NO_MORE_SIGNALS;
 use cairn_model::limits::RUN_SIGNAL_KEYS_MAX;
 use cairn_model::proto::v1::{ChangeRunReply, Run, RunEntry, SignalRun, run_entry};
 use cairn_model::rules::workflow::{Bounds, is_ended};
-use cairn_model::table::{Read, Table};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::change::{Answer, start};
-use super::index::Tag;
-use super::{append, find, first_rows, is_durable, key_of, missing, put, retention, take};
+use super::{append, find, is_durable, missing, put, retention, take};
 use crate::machine::Apply;
 use crate::namespace::account::Growth;
-use crate::table::number_key;
+use crate::schema::{EntryKey, RunKey, SIGNAL_KEYS, SIGNAL_ORDER, SignalKey};
 
 /// Appends a signal to the journal of the run that `new` names, or that it becomes.
 pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Answer {
-    let (workflow, id, key) = (new.workflow.clone(), new.id.clone(), key_of(&new));
+    let (workflow, id, key) = (new.workflow.clone(), new.id.clone(), RunKey::of(&new));
     let hashes = Hashes::of(signal).filter(|_| is_durable(apply));
     if let Some(hashes) = &hashes
         && let Some(run) = find(&apply.rows, &workflow, &id)?
-        && let Some(earlier) = apply.rows.get(Table::RunIndexes, &row_of(&run, &hashes.key))?
+        && let Some(earlier) = SIGNAL_KEYS.get(&apply.rows, SignalKey { run: run.number, hash: hashes.key })?
     {
         sometimes!("a signal came again with its idempotency key");
         let reused = format!("run {workflow}/{id} has another signal with the key {:?}", signal.idempotency_key);
         let repeat = ChangeRunReply { number: run.number, started: false, is_repeat: true };
-        return Ok(if earlier[..] == hashes.signal { Ok(repeat) } else { Err(Reject::Conflict(reused)) });
+        return Ok(if earlier == hashes.signal { Ok(repeat) } else { Err(Reject::Conflict(reused)) });
     }
     if let Err(reject) = retention::make_room(apply, &workflow, Growth::Signal(signal.value.len() as u64))? {
         return Ok(Err(reject));
@@ -86,27 +84,24 @@ impl Hashes {
     }
 }
 
-fn row_of(run: &Run, hash: &[u8]) -> Vec<u8> {
-    Tag::SignalKey.key(&[&number_key(run.number), hash])
-}
-
 /// Stores an idempotency key, in place of the oldest if the run has `RUN_SIGNAL_KEYS_MAX`.
 fn remember(apply: &mut Apply<'_>, run: &mut Run, hashes: &Hashes) -> Result<(), Fault> {
-    let slot = Tag::SignalOrder.key(&[&number_key(run.number), &number_key(run.signal_keys % RUN_SIGNAL_KEYS_MAX)]);
-    if let Some(oldest) = apply.rows.get(Table::RunIndexes, &slot)? {
-        apply.rows.remove(Table::RunIndexes, &row_of(run, &oldest))?;
+    let slot = SIGNAL_ORDER.at(EntryKey { run: run.number, position: run.signal_keys % RUN_SIGNAL_KEYS_MAX });
+    if let Some(oldest) = slot.get(&apply.rows)? {
+        SIGNAL_KEYS.remove(&mut apply.rows, SignalKey { run: run.number, hash: oldest })?;
     }
     run.signal_keys += 1;
-    apply.rows.put(Table::RunIndexes, &slot, &hashes.key)?;
-    apply.rows.put(Table::RunIndexes, &row_of(run, &hashes.key), &hashes.signal)
+    slot.put(&mut apply.rows, &hashes.key)?;
+    SIGNAL_KEYS.put(&mut apply.rows, SignalKey { run: run.number, hash: hashes.key }, &hashes.signal)
 }
 
 pub(super) fn forget_keys(apply: &mut Apply<'_>, run: &Run) -> Result<(), Fault> {
     let count = run.signal_keys.min(RUN_SIGNAL_KEYS_MAX) as usize;
-    for tag in [Tag::SignalOrder, Tag::SignalKey] {
-        for (key, _) in first_rows(&apply.rows, Table::RunIndexes, tag.range(&[&number_key(run.number)]), count)? {
-            apply.rows.remove(Table::RunIndexes, &key)?;
-        }
+    for row in SIGNAL_ORDER.under(run.number).take(&apply.rows, count)? {
+        row.slot.remove(&mut apply.rows)?;
+    }
+    for row in SIGNAL_KEYS.under(run.number).take(&apply.rows, count)? {
+        row.slot.remove(&mut apply.rows)?;
     }
     Ok(())
 }

@@ -1,21 +1,17 @@
 //! The work that becomes due with time. The leader proposes `TurnRuns` while there is some, and apply does a bounded
 //! part of it.
 
-use std::ops::{Bound, ControlFlow};
-
 use cairn_model::error::Fault;
 use cairn_model::limits::{HOST_LEASE, TURN_RUNS_MAX};
 use cairn_model::proto::v1::{Head, RunEntry, RunHost, run_entry};
-use cairn_model::table::{Read, Table, prefix_range};
+use cairn_model::table::Read;
 use cairn_model::time::{ClusterTime, WallTime};
 
-use super::index::Tag;
-use super::{
-    append, cancel, first_key, first_rows, host, is_durable, object, put, retention, settings, steady, take_listed,
-};
+use super::{append, cancel, host, is_durable, object, put, retention, settings, steady, take_listed};
+use crate::calendar;
 use crate::machine::Apply;
-use crate::table::{ALL, key_number, number_key};
-use crate::{calendar, table};
+use crate::schema::{CANCELLING_RUNS, RUN_HOSTS, RUN_TIMERS, RUNS_WAITING, RunKey, TimerKey, UNANSWERED, WaitingKey};
+use crate::table::Range;
 
 /// Whether the command `TurnRuns` has work at `now`, which must not be before the time of the last entry.
 ///
@@ -29,12 +25,12 @@ pub fn is_due(head: &Head, rows: &impl Read, now: ClusterTime) -> Result<bool, F
     Ok(next_due(rows)?.is_some_and(|due| due <= sleepers)
         || retention::is_due(head, rows, calendar::at(head, now).unwrap_or_default())?
         || object::has_old_results(rows, calendar::at(head, now).unwrap_or_default())?
-        || object::has_untold(rows)?
-        || object::unanswered(rows)?.is_some()
+        || object::has_pending_notices(rows)?
+        || UNANSWERED.all().has_rows(rows)?
         || hosts(rows)?.iter().any(|host| host.gone || is_lost(head, host, now))
         || !placeable(rows)?.is_empty()
         || !settings::admissible(rows)?.is_empty()
-        || first_key(rows, Table::RunIndexes, Tag::Cancelling.range(&[]))?.is_some())
+        || CANCELLING_RUNS.all().has_rows(rows)?)
 }
 
 /// When the first timer fires, in steady calendar time.
@@ -42,7 +38,8 @@ pub fn is_due(head: &Head, rows: &impl Read, now: ClusterTime) -> Result<bool, F
 /// # Errors
 /// The database failed.
 pub fn next_due(rows: &impl Read) -> Result<Option<WallTime>, Fault> {
-    first_key(rows, Table::RunTimers, ALL)?.map(|key| Ok(WallTime(key_number(&key[..8])?))).transpose()
+    let Some(first) = RUN_TIMERS.all().first(rows)? else { return Ok(None) };
+    Ok(Some(WallTime(first.key()?.due_ms)))
 }
 
 /// Reassigns the runs of departed workflow hosts, assigns and admits waiting runs, fires timers, passes cancellations
@@ -62,9 +59,9 @@ pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
             return Ok(TURN_RUNS_MAX as u64);
         }
     }
-    for prefix in placeable(&apply.rows)? {
-        for row in first_rows(&apply.rows, Table::RunsWaiting, prefix_range(&prefix), left)? {
-            let Some(mut run) = take_listed(apply, Table::RunsWaiting, &row)? else { continue };
+    for waiting in placeable(&apply.rows)? {
+        for row in waiting.take(&apply.rows, left)? {
+            let Some(mut run) = take_listed(apply, &row)? else { continue };
             host::place(apply, &mut run)?;
             put(apply, &mut run)?;
             left -= 1;
@@ -72,7 +69,7 @@ pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
     }
     left -= cancel::go_on(apply, left)?;
     left -= object::answer_more(apply, left)?;
-    left -= object::tell_runs(apply, left)?;
+    left -= object::notify_runs(apply, left)?;
     left -= wake(apply, left)?;
     left -= settings::admit_queued(apply, left)?;
     left -= retention::forget(apply, left)?;
@@ -81,12 +78,7 @@ pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
 }
 
 fn hosts(rows: &impl Read) -> Result<Vec<RunHost>, Fault> {
-    let mut hosts = Vec::new();
-    table::each(rows, Table::RunHosts, ALL, |host| {
-        hosts.push(host);
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(hosts)
+    RUN_HOSTS.all().values(rows)
 }
 
 /// Whether a workflow host's lease has expired. A new term restarts the lease: the host must find the new leader first.
@@ -94,31 +86,32 @@ fn is_lost(head: &Head, host: &RunHost, now: ClusterTime) -> bool {
     !host.gone && now.since(ClusterTime(host.renewed_ms.max(head.term_began_ms))) >= HOST_LEASE
 }
 
-/// The key prefixes in `RunsWaiting` of the versions that have both waiting runs and a live workflow host.
-fn placeable(rows: &impl Read) -> Result<Vec<Vec<u8>>, Fault> {
-    let (mut found, mut start) = (Vec::new(), Bound::Unbounded);
-    while let Some(key) = first_key(rows, Table::RunsWaiting, (start, Bound::Unbounded))? {
-        let prefix = &key[..key.len() - 8];
-        if host::served_row(rows, prefix)?.is_some_and(|row| row.hosts > 0) {
-            found.push(prefix.to_vec());
+/// The waiting runs of each version that has a live workflow host.
+fn placeable(rows: &impl Read) -> Result<Vec<Range<WaitingKey<'static>, RunKey>>, Fault> {
+    let mut found = Vec::new();
+    let mut rest = RUNS_WAITING.all();
+    while let Some(waiting) = rest.first(rows)? {
+        let version = waiting.key()?.version;
+        if host::served_row(rows, version)?.is_some_and(|row| row.hosts > 0) {
+            found.push(RUNS_WAITING.under(version));
         }
-        start = Bound::Excluded([prefix, &number_key(u64::MAX)].concat());
+        rest = RUNS_WAITING.all().after(WaitingKey { version, run: u64::MAX });
     }
     Ok(found)
 }
 
 /// Fires up to `most` due timers, and returns their number.
 fn wake(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
-    let due = (Bound::Unbounded, Bound::Excluded(number_key(steady(apply).0 + 1).to_vec()));
-    let over = first_rows(&apply.rows, Table::RunTimers, due, most)?;
-    for row @ (place, _) in &over {
-        let call = key_number(&place[16..])?;
+    let due = RUN_TIMERS.all().before(TimerKey { due_ms: steady(apply).0 + 1, run: 0, call: 0 });
+    let over = due.take(&apply.rows, most)?;
+    for row in &over {
+        let key @ TimerKey { call, .. } = row.key()?;
         // The end of an earlier run of this round may have removed it.
-        if apply.rows.get(Table::RunTimers, place)?.is_none() {
+        if !RUN_TIMERS.contains(&apply.rows, key)? {
             continue;
         }
-        let Some(mut run) = take_listed(apply, Table::RunTimers, row)? else { continue };
-        apply.rows.remove(Table::RunTimers, place)?;
+        let Some(mut run) = take_listed(apply, row)? else { continue };
+        row.slot.remove(&mut apply.rows)?;
         let timer = run.timers.extract_if(.., |timer| timer.call == call).last();
         let took_ms = super::since(apply, timer.map_or(0, |timer| timer.began_ms));
         match call {

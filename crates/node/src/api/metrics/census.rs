@@ -10,12 +10,12 @@ use cairn_model::error::Fault;
 use cairn_model::io::Io;
 use cairn_model::limits::PROBLEMS_MAX;
 use cairn_model::problems::{Kind, Problem};
-use cairn_model::proto::v1::{Head, JobSummary, ListJobs, RunPhase, Task, TaskPhase};
-use cairn_model::table::Table;
+use cairn_model::proto::v1::{Head, JobSummary, ListJobs, RunPhase, TaskPhase};
 use cairn_model::time::ClusterTime;
 use cairn_server::Server;
+use cairn_state::schema::TASKS;
 use cairn_state::table::View;
-use cairn_state::{job, machine, network, service, table, task, workflow};
+use cairn_state::{job, machine, network, service, task, workflow};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -125,7 +125,7 @@ impl Census {
         let mut phases: BTreeMap<_, _> =
             (1..).map_while(|number| Some((TaskPhase::try_from(number).ok()?, 0))).collect();
         let (mut failures, mut failing) = (0, BTreeMap::<String, u64>::new());
-        table::each(rows, Table::Tasks, table::ALL, |task: Task| {
+        TASKS.all().each(rows, |task| {
             *phases.entry(task.phase()).or_default() += 1;
             failures += if task::is_ended(&task) { 0 } else { i64::from(task.failures) };
             if keeps_failing(&task, ClusterTime(head.cluster_time_ms)) {

@@ -19,21 +19,21 @@ use cairn_model::proto::v1::attempt_progress::End;
 use cairn_model::proto::v1::operation::Kind;
 use cairn_model::proto::v1::{AttemptProgress, Operation, Run, RunEntry, RunRecord, RunState, run_entry};
 use cairn_model::rules::auth::Principal;
-use cairn_model::rules::workflow;
-use cairn_model::rules::workflow::is_ended;
 use cairn_model::rules::workflow::object::{
     BUILT_IN, OWN_TIMER, check_operation, check_outcome, failure, id_of, is_deployed,
 };
+use cairn_model::rules::workflow::{self, is_ended};
 use prost::Message as _;
 
-use super::operate::{Actor, Done};
-use super::{CANCELLED, OVER_LIMIT, directory, entry_of, invocation, operate, permission_to_call, share, value};
+use super::operate::{self, Actor, Done};
+use super::{CANCELLED, OVER_LIMIT, directory, entry_of, invocation, permission_to_call, share, value};
 use crate::calendar;
 use crate::machine::Apply;
+use crate::schema::RunKey;
 use crate::workflow::record::{be_stuck, fullness};
 use crate::workflow::{
-    append, derived_key, effect, end, has_entry, has_large_runs, host, key_of, overflow, pause, put, set_timer, short,
-    take, value_max,
+    append, derived_key, effect, end, has_entry, has_large_runs, host, overflow, pause, put, set_timer, short, take,
+    value_max,
 };
 
 /// The pauses before an operation that had to wait is tried again.
@@ -47,7 +47,7 @@ pub(in crate::workflow) fn on_progress(
     record: &RunRecord,
     progress: &AttemptProgress,
 ) -> Result<Option<Run>, Fault> {
-    let key = key_of(run);
+    let key = RunKey::of(run);
     let Some(mut run) = take(apply, &key)? else { return Ok(None) };
     run.recorded = record.number;
     let deployment = directory::deployment(&apply.rows, run.version)?.unwrap_or_default();

@@ -4,24 +4,19 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use cairn_model::error::Fault;
-use cairn_model::proto::v1::{Deployment, DurableService, ObjectSize, Run};
+use cairn_model::proto::v1::{ObjectSize, Run};
 use prost::Message as _;
 
-use super::results::{self, INDEX_BYTES, tagged};
-use super::store::{Object, Part};
-use super::{counters, directory, id_of, invoke, is_deployed, names, queue};
+use super::results::{self, INDEX_BYTES};
+use super::{counters, directory, id_of, invoke, names, queue, store};
 use crate::check::Check;
 use crate::machine::Apply;
-use crate::table::{self, ALL, Table, number_key, prefix_range};
-use crate::workflow::{cancel, find, first_rows, is_ended, key_of};
-
-/// The keys of a call in its object's queue and under its deployment.
-pub(in crate::workflow) fn index_keys(run: &Run) -> impl Iterator<Item = (Table, Vec<u8>)> {
-    let ticket = run.invocation.as_ref().map_or(0, |it| it.ticket);
-    let queued = (ticket > 0).then(|| (Table::Objects, Object::of(run).key(Part::Queue, &number_key(ticket))));
-    let pin = || (Table::Invocations, [&directory::pin_prefix(run.version)[..], &number_key(run.number)].concat());
-    queued.into_iter().chain((is_deployed(run) && !is_ended(run) && run.version > 0).then(pin))
-}
+use crate::schema::{
+    DEPLOYMENTS, DURABLE_SERVICES, IDEMPOTENCY_KEYS, INVOCATIONS, KEPT_RESULTS, OBJECT_PROMISES, OBJECT_QUEUES,
+    OBJECT_SIZES, OBJECT_STATES, Object, PINNED_RUNS, Part, RUNS, RunKey, SizeKey, Topic,
+};
+use crate::table::{Codec, Key, Range, Read};
+use crate::workflow::{cancel, find, is_ended};
 
 /// Checks that a call is found by its id and its idempotency key.
 pub(in crate::workflow) fn call(check: &mut Check<'_>, run: &Run) -> Result<(), Fault> {
@@ -30,26 +25,27 @@ pub(in crate::workflow) fn call(check: &mut Check<'_>, run: &Run) -> Result<(), 
     }
     let (own, once) = results::row_of(run);
     match results::row(&check.rows, &run.key)? {
-        None => check.expect(Table::Invocations, &tagged(b'i', &[&run.key]), &own.encode_to_vec())?,
+        None => check.expect(&INVOCATIONS.at(&run.key), &own)?,
         Some(row) if (&row.workflow, &row.id) == (&run.workflow, &run.id) => {}
         Some(row) => {
             check.damaged(run, format!("its id {} is also that of {}/{}", id_of(&run.key), row.workflow, row.id))
         }
     }
-    let Some(once) = once.filter(|_| !is_ended(run)).map(|once| tagged(b'k', &[&once])) else { return Ok(()) };
-    if check.is_owned(Table::Invocations, &once) {
+    let Some(once) = once.filter(|_| !is_ended(run)) else { return Ok(()) };
+    let once = IDEMPOTENCY_KEYS.at(once);
+    if check.is_owned(&once) {
         check.damaged(run, "another call has its idempotency key".into());
         return Ok(());
     }
-    check.expect(Table::Invocations, &once, &run.key)
+    check.expect(&once, &run.key)
 }
 
 /// Checks the rows that do not follow from one run. All runs were checked before.
 pub(in crate::workflow) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     kept_results(check)?;
     objects(check)?;
-    check.no_others(Table::Invocations, prefix_range(b"d"))?;
-    let count = check.each(Table::Deployments, |check, _, row: Deployment| {
+    check.no_others(PINNED_RUNS.all())?;
+    let count = check.each(DEPLOYMENTS, |check, _, row| {
         let added = counters(&check.head).deployments_added;
         check.equal("deployments_added", added.into(), added.max(row.id).into());
         for name in &row.services {
@@ -60,9 +56,9 @@ pub(in crate::workflow) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
         Ok(())
     })?;
     check.equal("deployments", counters(&check.head).deployments.into(), count);
-    check.each(Table::DurableServices, |check, key, row: DurableService| {
+    check.each(DURABLE_SERVICES, |check, stored, row| {
         if row.is_deployed && directory::deployment(&check.rows, row.version)?.is_none() {
-            check.orphan(Table::DurableServices, key);
+            check.orphan(&stored.slot());
         }
         Ok(())
     })?;
@@ -72,73 +68,79 @@ pub(in crate::workflow) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
 fn kept_results(check: &mut Check<'_>) -> Result<(), Fault> {
     let mut kept = BTreeSet::new();
     let mut bytes = 0;
-    check.retain(Table::Invocations, prefix_range(b"e"), |check, place, id| {
-        let once = tagged(b'k', &[place.get(9..).unwrap_or_default()]);
-        let row = results::row(&check.rows, id)?
-            .filter(|row| row.outcome.is_some() && !check.is_owned(Table::Invocations, &once));
-        let Some(row) = row.filter(|_| kept.insert(results::Topic::try_from(id).ok())) else { return Ok(false) };
+    check.retain(KEPT_RESULTS.all(), |check, listing| {
+        let id = listing.value()?;
+        let once = IDEMPOTENCY_KEYS.at(listing.key()?.once);
+        let Some(row) = results::row(&check.rows, &id)? else { return Ok(false) };
+        // A key that a live call has, and a second listing of one result, keep nothing.
+        if row.outcome.is_none() || check.is_owned(&once) || !kept.insert(Topic::try_from(&*id).ok()) {
+            return Ok(false);
+        }
         bytes += row.encoded_len() as u64 + INDEX_BYTES;
-        check.expect(Table::Invocations, &once, id).map(|()| true)
+        check.expect(&once, &id)?;
+        Ok(true)
     })?;
     check.counter("results_bytes", |head| &mut head.objects.get_or_insert_default().results_bytes, bytes);
-    check.retain(Table::Invocations, prefix_range(b"i"), |check, key, _| {
-        let id = &key[1..];
-        let row = results::row(&check.rows, id)?.unwrap_or_default();
+
+    check.retain(INVOCATIONS.all(), |check, stored| {
+        let id = stored.key()?;
+        let row = stored.value()?;
         Ok(match row.outcome {
             Some(_) => kept.contains(&id.try_into().ok()),
             None => find(&check.rows, &row.workflow, &row.id)?.is_some_and(|run| run.key == id),
         })
     })?;
-    check.no_others(Table::Invocations, prefix_range(b"k"))
+    check.no_others(IDEMPOTENCY_KEYS.all())
 }
 
 fn objects(check: &mut Check<'_>) -> Result<(), Fault> {
-    let mut last = None;
+    let rows = check.rows;
     let mut total = 0;
-    check.scan(Table::Objects, ALL, |check, key, _| {
-        let Some(object) = Object::of_row(key).filter(|object| last.as_ref() != Some(object)) else { return Ok(()) };
+    store::each_with_rows(&rows, "", |object| {
         let mut size = ObjectSize::default();
-        for part in [Part::Promise, Part::State] {
-            size.entries += check.scan(Table::Objects, object.range(part), |_, key, value| {
-                size.bytes += (key.len() + value.len()) as u64;
-                Ok(())
-            })?;
-        }
+        measure(&rows, OBJECT_PROMISES.under(Part(object)), &mut size)?;
+        measure(&rows, OBJECT_STATES.under(Part(object)), &mut size)?;
         total += size.bytes;
         // A corrected size would hide the loss.
-        match object.size(&check.rows)?.entries {
-            had if had > size.entries => check.damaged(&object, format!("it has {} of {had} values", size.entries)),
-            _ if size.entries == 0 => check.no_others(Table::Objects, object.range(Part::Size))?,
-            _ => check.expect(Table::Objects, &object.key(Part::Size, &[]), &size.encode_to_vec())?,
+        match store::size(&rows, object)?.entries {
+            had if had > size.entries => check.damaged(object, format!("it has {} of {had} values", size.entries)),
+            _ if size.entries == 0 => check.no_others(OBJECT_SIZES.under(Part(object)))?,
+            _ => check.expect(&OBJECT_SIZES.at(SizeKey { object: Part(object) }), &size)?,
         }
-        check.no_others(Table::Objects, last.insert(object).range(Part::Queue))
+        check.no_others(OBJECT_QUEUES.under(Part(object)))
     })?;
     check.counter("state_bytes", |head| &mut head.objects.get_or_insert_default().state_bytes, total);
     Ok(())
 }
 
+/// Adds the rows of a range to an object's size.
+fn measure<K: Key, V: Codec>(rows: &impl Read, range: Range<K, V>, size: &mut ObjectSize) -> Result<(), Fault> {
+    range.for_each(rows, |row| {
+        size.entries += 1;
+        size.bytes += (row.key_bytes().len() + row.value_bytes().len()) as u64;
+        Ok(())
+    })
+}
+
 /// Admits the calls that have become the first of their queues, because a repair has dropped the rows before them.
 pub(crate) fn admit_stranded(apply: &mut Apply<'_>) -> Result<(), Fault> {
     let mut stranded = Vec::new();
-    table::each(&apply.rows, Table::Runs, ALL, |run: Run| {
-        if !super::is_admitted(&run)
-            && queue::first(&apply.rows, &Object::of(&run))?.is_some_and(|it| it.1 == key_of(&run))
-        {
-            stranded.push(Object::of(&run));
+    RUNS.all().each(&apply.rows, |run| {
+        if !super::is_admitted(&run) && queue::holder(&apply.rows, &run)? == Some(RunKey::of(&run)) {
+            stranded.push(run);
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    stranded.iter().try_for_each(|object| invoke::admit_first(apply, object))
+    stranded.iter().try_for_each(|run| invoke::admit_first(apply, Object::of(run)))
 }
 
 /// Deletes an object's state and promises. Its queued calls are cancelled by force, the last first.
 pub(crate) fn delete(apply: &mut Apply<'_>, service: &str, key: &str) -> Result<(), Fault> {
-    let object = Object::named(service, key);
-    for (_, run) in first_rows(&apply.rows, Table::Objects, object.range(Part::Queue), usize::MAX)?.iter().rev() {
-        let _ = cancel::cancel(apply, service, &String::from_utf8_lossy(&run[service.len() + 1..]), true)?;
+    let object = Object { service, key };
+    for run in OBJECT_QUEUES.under(Part(object)).values(&apply.rows)?.iter().rev() {
+        let _ = cancel::cancel(apply, service, run.id(), true)?;
     }
-    object.clear(apply, Part::State)?;
-    object.clear(apply, Part::Promise)?;
-    apply.rows.remove(Table::Objects, &object.key(Part::Size, &[]))?;
+    store::clear(apply, object)?;
+    OBJECT_SIZES.remove(&mut apply.rows, SizeKey { object: Part(object) })?;
     names::release(apply, service)
 }

@@ -12,12 +12,12 @@ use cairn_model::limits::{CYCLE_GRACE, CYCLE_RUNS_MAX, RUN_CHILDREN_MAX};
 use cairn_model::proto::v1::invocation::Stage;
 use cairn_model::proto::v1::{Run, RunState};
 use cairn_model::rules::workflow::object::{OWN_TIMER, is_backing_off, is_deployed, target_text};
-use cairn_model::table::{Read, Table};
+use cairn_model::table::Read;
 
 use super::{invocation, queue, results};
 use crate::machine::Apply;
-use crate::table;
-use crate::workflow::{has_large_runs, key_of, overflow, put, set_timer, short, since, take};
+use crate::schema::{RUNS, RunKey};
+use crate::workflow::{has_large_runs, overflow, put, set_timer, short, since, take};
 
 /// The longest pause between two looks at a possible cycle.
 const RECHECK_MAX_MS: u64 = 60_000;
@@ -36,7 +36,7 @@ pub(super) fn find(apply: &mut Apply<'_>, queued: &mut Run) -> Result<Option<Str
         return Ok(Some(text(&certain)));
     }
     for executing in possible.iter().filter(|run| is_deployed(run) && run.host > 0 && !run.idle) {
-        let Some(mut run) = take(apply, &key_of(executing))? else { continue };
+        let Some(mut run) = take(apply, &RunKey::of(executing))? else { continue };
         invocation(&mut run).wants_suspension = true;
         put(apply, &mut run)?;
     }
@@ -83,12 +83,12 @@ fn search(
     queued: &Run,
     awaits: impl Fn(&Run, &Run) -> Result<bool, Fault>,
 ) -> Result<Option<Vec<Run>>, Fault> {
-    let (own, mut seen) = (key_of(queued), BTreeSet::new());
+    let (own, mut seen) = (RunKey::of(queued), BTreeSet::new());
     let mut path: Vec<Run> = Vec::new();
     let mut open = Vec::from_iter(queue::holder(rows, queued)?.map(|holder| (holder, 0)));
     while let Some((key, depth)) = open.pop().filter(|_| seen.len() < CYCLE_RUNS_MAX) {
         path.truncate(depth);
-        let Some(run) = table::find::<Run>(rows, Table::Runs, &key)? else { continue };
+        let Some(run) = RUNS.get(rows, &key)? else { continue };
         if let Some(caller) = path.last()
             && !is_queued(caller)
             && !awaits(caller, &run)?

@@ -3,7 +3,7 @@
 //! `DurableServices` has a row for each deployment of a service, and under version 0 a copy of the one that gets new
 //! calls. A service of Rust hosts has only that row.
 
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{COUNTED_MAX, DEPLOYMENTS_MAX, RUNS_PAGE_MAX};
@@ -15,27 +15,15 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::workflow::invalid;
 pub(crate) use cairn_model::rules::workflow::object::check_put;
-use cairn_model::table::{Read, Table, prefix_range};
-use prost::Message as _;
+use cairn_model::table::Read;
 
 use super::{Refusable, attempt, counters, counters_mut, edit, jobs, names};
 use crate::machine::Apply;
-use crate::table::{ALL, number_key};
-use crate::workflow::{first_key, first_rows, has_large_runs, host, take_listed};
-use crate::{calendar, namespace, table};
-
-/// The tag of a deployment that was removed or registered again, and whose runs have not all been told.
-const UNTOLD: u8 = b'r';
-/// Follows the id in such a key if another deployment has taken the new calls, which concerns only unpinned runs.
-const SUPERSEDED: &[u8] = b"s";
-
-fn service_key(name: &str, version: u32) -> Vec<u8> {
-    [name.as_bytes(), &[0], &version.to_be_bytes()].concat()
-}
-
-pub(super) fn pin_prefix(deployment: u32) -> Vec<u8> {
-    [&b"d"[..], &deployment.to_be_bytes()].concat()
-}
+use crate::schema::{
+    DEPLOYMENTS, DURABLE_SERVICES, NOTICES, Notice, NoticeKey, PINNED_RUNS, PinKey, RunKey, ServiceKey,
+};
+use crate::workflow::{has_large_runs, host, take_listed};
+use crate::{calendar, namespace};
 
 /// The service of this name that gets new calls.
 pub fn service(rows: &impl Read, name: &str) -> Result<Option<DurableService>, Fault> {
@@ -44,7 +32,7 @@ pub fn service(rows: &impl Read, name: &str) -> Result<Option<DurableService>, F
 
 /// A service as one deployment has it.
 pub fn service_at(rows: &impl Read, name: &str, deployment: u32) -> Result<Option<DurableService>, Fault> {
-    table::find(rows, Table::DurableServices, &service_key(name, deployment))
+    DURABLE_SERVICES.get(rows, ServiceKey { name, deployment })
 }
 
 /// Finds a service's handler by name, or fails with `Reject::NotFound`.
@@ -55,12 +43,12 @@ pub fn handler_of<'a>(service: &'a DurableService, name: &str) -> Result<&'a Dur
 
 /// Reads a deployment's row; `None` if no deployment has this id.
 pub fn deployment(rows: &impl Read, id: u32) -> Result<Option<Deployment>, Fault> {
-    table::find(rows, Table::Deployments, &id.to_be_bytes())
+    DEPLOYMENTS.get(rows, id)
 }
 
 /// Reads every deployment, in the order of their ids.
 pub fn all(rows: &impl Read) -> Result<Vec<Deployment>, Fault> {
-    table::collect(rows, Table::Deployments, ALL)
+    DEPLOYMENTS.all().values(rows)
 }
 
 pub(crate) fn change_deployment(apply: &mut Apply<'_>, change: &ChangeDeployment) -> Refusable<ChangeDeploymentReply> {
@@ -137,13 +125,13 @@ pub(super) fn put(
         let row = DurableService { version: new.id, is_deployed: true, namespace, ..new_service.clone() };
         let versions = [Some(new.id), is_current(&apply.rows, name, new.id)?.then_some(0)];
         for version in versions.into_iter().flatten() {
-            apply.rows.put(Table::DurableServices, &service_key(name, version), &row.encode_to_vec())?;
+            DURABLE_SERVICES.put(&mut apply.rows, ServiceKey { name, deployment: version }, &row)?;
         }
         names::take(apply, name, &new.namespace)?;
     }
-    apply.rows.put(Table::Deployments, &new.id.to_be_bytes(), &new.encode_to_vec())?;
+    DEPLOYMENTS.put(&mut apply.rows, new.id, &new)?;
     if has_large_runs(apply) {
-        announce(apply, new.id, &[])?;
+        announce(apply, new.id, Notice::Changed)?;
     }
     Ok(Ok(new))
 }
@@ -164,17 +152,17 @@ pub(super) fn activate(apply: &mut Apply<'_>, id: u32, kept: &[String]) -> Resul
             if kept.contains(name) {
                 continue;
             }
-            announce(apply, other.version, SUPERSEDED)?;
+            announce(apply, other.version, Notice::Superseded)?;
         }
 
         // A host may have taken the name while this deployment stood by.
         if let Some(row) = service_at(&apply.rows, name, id)?
             && names::check(apply, &row, &found)?.is_ok()
         {
-            apply.rows.put(Table::DurableServices, &service_key(name, 0), &row.encode_to_vec())?;
+            DURABLE_SERVICES.put(&mut apply.rows, ServiceKey { name, deployment: 0 }, &row)?;
         }
     }
-    apply.rows.put(Table::Deployments, &id.to_be_bytes(), &Deployment { is_standby: false, ..found }.encode_to_vec())
+    DEPLOYMENTS.put(&mut apply.rows, id, &Deployment { is_standby: false, ..found })
 }
 
 fn is_current(rows: &impl Read, name: &str, id: u32) -> Result<bool, Fault> {
@@ -183,8 +171,8 @@ fn is_current(rows: &impl Read, name: &str, id: u32) -> Result<bool, Fault> {
 
 /// The name of a run of this deployment that has not ended.
 pub fn first_run(rows: &impl Read, id: u32) -> Result<Option<String>, Fault> {
-    let first = first_rows(rows, Table::Invocations, prefix_range(&pin_prefix(id)), 1)?.pop();
-    Ok(first.map(|(_, run)| String::from_utf8_lossy(&run).replacen('\0', "/", 1)))
+    let first = PINNED_RUNS.under(id).first(rows)?;
+    Ok(first.map(|row| format!("{}/{}", row.value.workflow(), row.value.id())))
 }
 
 fn remove_asked(
@@ -204,56 +192,59 @@ fn remove_asked(
 
 pub(super) fn remove(apply: &mut Apply<'_>, id: u32) -> Result<(), Fault> {
     let Some(old) = deployment(&apply.rows, id)? else { return Ok(()) };
-    apply.rows.remove(Table::Deployments, &id.to_be_bytes())?;
+    DEPLOYMENTS.remove(&mut apply.rows, id)?;
     counters_mut(apply).deployments -= 1;
-    announce(apply, id, &[])?;
+    announce(apply, id, Notice::Changed)?;
     old.services.iter().try_for_each(|name| remove_service(apply, name, id))
 }
 
-/// Has [`tell_runs`] visit the runs of a deployment.
-fn announce(apply: &mut Apply<'_>, id: u32, suffix: &[u8]) -> Result<(), Fault> {
-    if first_run(&apply.rows, id)?.is_some() {
-        apply.rows.put(Table::Invocations, &[&[UNTOLD][..], &id.to_be_bytes(), suffix].concat(), &pin_prefix(id))?;
+/// Has [`notify_runs`] visit the runs of a deployment.
+fn announce(apply: &mut Apply<'_>, deployment: u32, notice: Notice) -> Result<(), Fault> {
+    if PINNED_RUNS.under(deployment).has_rows(&apply.rows)? {
+        NOTICES.put(&mut apply.rows, NoticeKey { deployment, notice }, &PinKey { deployment, run: None })?;
     }
     Ok(())
 }
 
-pub(in crate::workflow) fn has_untold(rows: &impl Read) -> Result<bool, Fault> {
-    Ok(first_key(rows, Table::Invocations, prefix_range(&[UNTOLD]))?.is_some())
+pub(in crate::workflow) fn has_pending_notices(rows: &impl Read) -> Result<bool, Fault> {
+    NOTICES.all().has_rows(rows)
 }
 
 /// Tells up to `most` runs that their deployment is removed, or that a registration ends their pause. Returns their number.
-pub(in crate::workflow) fn tell_runs(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
-    let first = first_rows(&apply.rows, Table::Invocations, prefix_range(&[UNTOLD]), 1)?.pop();
-    let Some((place, last)) = first.filter(|_| most > 0) else { return Ok(0) };
-    let rest = (Bound::Excluded(last), prefix_range(&[b"d", &place[1..5]].concat()).1);
-    let runs = first_rows(&apply.rows, Table::Invocations, rest, most)?;
-    let is_removed = apply.rows.get(Table::Deployments, &place[1..5])?.is_none();
+pub(in crate::workflow) fn notify_runs(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
+    if most == 0 {
+        return Ok(0);
+    }
+    let Some(pending) = NOTICES.all().first(&apply.rows)? else { return Ok(0) };
+    let NoticeKey { deployment, notice } = pending.key()?;
+    let runs = PINNED_RUNS.under(deployment).after(pending.value).take(&apply.rows, most)?;
+    let is_removed = !DEPLOYMENTS.contains(&apply.rows, deployment)?;
     for row in &runs {
-        let Some(mut run) = take_listed(apply, Table::Invocations, row)? else { continue };
+        let Some(mut run) = take_listed(apply, row)? else { continue };
         if is_removed {
             attempt::on_orphaned(apply, &mut run)?;
-        } else if super::is_backing_off(&run) && !(place[5..] == *SUPERSEDED && super::invocation(&mut run).is_pinned) {
+        } else if super::is_backing_off(&run) && (notice == Notice::Changed || !super::invocation(&mut run).is_pinned) {
             attempt::wake(apply, &mut run)?;
         }
         crate::workflow::put(apply, &mut run)?;
     }
-    match runs.last().filter(|_| runs.len() == most) {
-        Some((last, _)) => apply.rows.put(Table::Invocations, &place, last)?,
-        None => drop(apply.rows.remove(Table::Invocations, &place)?),
+    if runs.len() == most {
+        // There may be more, so the next command continues behind the last one.
+        pending.slot.put(&mut apply.rows, &runs[most - 1].key()?)?;
+    } else {
+        pending.slot.remove(&mut apply.rows)?;
     }
     Ok(runs.len())
 }
 
 /// New calls of the service go to the newest other deployment that has had them.
 fn remove_service(apply: &mut Apply<'_>, name: &str, id: u32) -> Result<(), Fault> {
-    apply.rows.remove(Table::DurableServices, &service_key(name, id))?;
+    DURABLE_SERVICES.remove(&mut apply.rows, ServiceKey { name, deployment: id })?;
     if is_current(&apply.rows, name, id)? {
-        apply.rows.remove(Table::DurableServices, &service_key(name, 0))?;
-        let others = (Bound::Excluded(service_key(name, 0)), Bound::Included(service_key(name, u32::MAX)));
-        for other in table::collect::<DurableService>(&apply.rows, Table::DurableServices, others)?.iter().rev() {
+        DURABLE_SERVICES.remove(&mut apply.rows, ServiceKey { name, deployment: 0 })?;
+        for other in DURABLE_SERVICES.under(name).values(&apply.rows)?.iter().rev() {
             if deployment(&apply.rows, other.version)?.is_some_and(|it| !it.is_standby) {
-                return apply.rows.put(Table::DurableServices, &service_key(name, 0), &other.encode_to_vec());
+                return DURABLE_SERVICES.put(&mut apply.rows, ServiceKey { name, deployment: 0 }, other);
             }
         }
     }
@@ -280,7 +271,7 @@ pub(in crate::workflow) fn put_hosted(apply: &mut Apply<'_>, objects: &[DurableS
     for object in objects {
         if host::newest(apply, &object.name)? == Some(object.version) {
             let row = DurableService { is_deployed: false, namespace: namespace::DEFAULT.into(), ..object.clone() };
-            apply.rows.put(Table::DurableServices, &service_key(&object.name, 0), &row.encode_to_vec())?;
+            DURABLE_SERVICES.put(&mut apply.rows, ServiceKey { name: &object.name, deployment: 0 }, &row)?;
         }
     }
     Ok(())
@@ -288,12 +279,12 @@ pub(in crate::workflow) fn put_hosted(apply: &mut Apply<'_>, objects: &[DurableS
 
 /// Moves a run to a deployment, or with 0 away from its own.
 pub(super) fn pin(apply: &mut Apply<'_>, run: &Run, from: u32, to: u32) -> Result<(), Fault> {
-    let key = |deployment| [&pin_prefix(deployment)[..], &number_key(run.number)].concat();
+    let key = |deployment| PinKey { deployment, run: Some(run.number) };
     if from != 0 && from != to {
-        apply.rows.remove(Table::Invocations, &key(from))?;
+        PINNED_RUNS.remove(&mut apply.rows, key(from))?;
     }
     if to != 0 && from != to {
-        apply.rows.put(Table::Invocations, &key(to), &crate::workflow::key_of(run))?;
+        PINNED_RUNS.put(&mut apply.rows, key(to), &RunKey::of(run))?;
     }
     Ok(())
 }
@@ -305,19 +296,18 @@ pub fn list_deployments(
     is_visible: impl Fn(&str) -> bool,
 ) -> Result<ListDeploymentsReply, Fault> {
     let (mut reply, mut found) = (ListDeploymentsReply::default(), Vec::new());
-    let range = (Bound::Excluded(after.to_be_bytes().to_vec()), Bound::Unbounded);
-    table::each(rows, Table::Deployments, range, |deployment: Deployment| {
+    DEPLOYMENTS.all().after(after).each(rows, |deployment| {
         found.extend(is_visible(&deployment.namespace).then_some(deployment));
         reply.has_more = found.len() >= RUNS_PAGE_MAX / 4;
         Ok(if reply.has_more { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
     for deployment in found {
-        let pinned = first_rows(rows, Table::Invocations, prefix_range(&pin_prefix(deployment.id)), COUNTED_MAX)?;
+        let runs = PINNED_RUNS.under(deployment.id).count(rows, COUNTED_MAX)? as u64;
         let mut current = Vec::new();
         for name in &deployment.services {
             current.extend(is_current(rows, name, deployment.id)?.then(|| name.clone()));
         }
-        let (runs, instances) = (pinned.len() as u64, jobs::urls(rows, &deployment)?.len() as u32);
+        let instances = jobs::urls(rows, &deployment)?.len() as u32;
         let version = jobs::entry(rows, &deployment)?.map_or(0, |(_, entry)| entry.version);
         reply.deployments.push(Listed { deployment: Some(shown(deployment)), runs, current, version, instances });
     }

@@ -4,28 +4,28 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{OBJECT_BYTES_MAX, TURN_ENTRIES_MAX, TURN_RUNS_MAX};
 use cairn_model::proto::v1::{ChangeDeploymentReply, DeleteObjects, SetObjectState, durable_service};
 use cairn_model::rules::workflow::is_ended;
-use cairn_model::table::{Read, Table, prefix_range};
+use cairn_model::table::Read;
 
-use super::store::{Object, Part};
-use super::{Refusable, counters, names};
+use super::{Refusable, counters, names, store};
 use crate::damage;
 use crate::machine::Apply;
-use crate::workflow::{find, first_key, settings};
+use crate::schema::{OBJECT_QUEUES, OBJECT_ROWS, Object, ObjectRowKey, Part};
+use crate::workflow::{find, settings};
 
 pub(super) fn set(apply: &mut Apply<'_>, asked: &SetObjectState) -> Refusable<ChangeDeploymentReply> {
     let SetObjectState { service, key, name, value } = asked;
     if super::service(&apply.rows, service)?.is_none_or(|it| it.kind() != durable_service::Kind::Object) {
         return Ok(Err(Reject::NotFound(format!("the object {service:?}"))));
     }
-    let (object, one) =
-        (Object::named(service, key), DeleteObjects { service: service.clone(), key: Some(key.clone()) });
-    if let Some(why) = damage::find(&apply.head, &apply.rows, &(&object).into())? {
-        return Ok(Err(damage::reject(&(&object).into(), &why)));
+    let object = Object { service, key };
+    let one = DeleteObjects { service: service.clone(), key: Some(key.clone()) };
+    if let Some(why) = damage::find(&apply.head, &apply.rows, &object.into())? {
+        return Ok(Err(damage::reject(&object.into(), &why)));
     }
     if has_calls(&apply.rows, &one)? {
         return Ok(Err(busy(&one)));
     }
-    Ok(object.write(apply, Part::State, name, value.as_deref())?.map(|()| ChangeDeploymentReply::default()))
+    Ok(store::set_state(apply, object, name, value.as_deref())?.map(|()| ChangeDeploymentReply::default()))
 }
 
 /// Deletes whole objects, as many as one entry may. A call under way has read the state, so it prevents that.
@@ -37,16 +37,16 @@ pub(super) fn delete(apply: &mut Apply<'_>, asked: &DeleteObjects) -> Refusable<
     let mut reply = ChangeDeploymentReply::default();
     let bytes_before = counters(&apply.head).state_bytes;
     let mut entries = 0;
-    while let Some(object) = first(&apply.rows, asked)? {
+    while let Some(key) = first_key(&apply.rows, asked)? {
+        let object = Object { service, key: &key };
         reply.has_more = reply.deleted >= TURN_RUNS_MAX as u64
             || entries >= TURN_ENTRIES_MAX
             || bytes_before - counters(&apply.head).state_bytes >= OBJECT_BYTES_MAX;
         if reply.has_more {
             break;
         }
-        entries += object.size(&apply.rows)?.entries;
-        object.clear(apply, Part::State)?;
-        object.clear(apply, Part::Promise)?;
+        entries += store::size(&apply.rows, object)?.entries;
+        store::clear(apply, object)?;
         reply.deleted += 1;
     }
     names::release(apply, service).map(|()| Ok(reply))
@@ -62,13 +62,16 @@ fn has_calls(rows: &impl Read, DeleteObjects { service, key }: &DeleteObjects) -
         // The first call in each object's queue is one of these.
         return settings::find(rows, service).map(|row| row.admitted + row.queued > 0);
     };
-    let is_held = first_key(rows, Table::Objects, Object::named(service, key).range(Part::Queue))?.is_some();
+    let is_held = OBJECT_QUEUES.under(Part(Object { service, key })).has_rows(rows)?;
     Ok(is_held || find(rows, service, key)?.is_some_and(|workflow| !is_ended(&workflow)))
 }
 
-fn first(rows: &impl Read, DeleteObjects { service, key }: &DeleteObjects) -> Result<Option<Object>, Fault> {
-    let prefix = key.as_ref().map_or(format!("{service}\0"), |key| format!("{service}\0{key}\0"));
-    let Some(row) = first_key(rows, Table::Objects, prefix_range(prefix.as_bytes()))? else { return Ok(None) };
-    let key = row.split(|byte| *byte == 0).nth(1).unwrap_or_default();
-    Ok(Some(Object::named(service, &String::from_utf8_lossy(key))))
+/// The key of the first object that a deletion covers.
+fn first_key(rows: &impl Read, DeleteObjects { service, key }: &DeleteObjects) -> Result<Option<String>, Fault> {
+    let range = match key {
+        Some(key) => OBJECT_ROWS.starting_with(ObjectRowKey { service, key, rest: &[] }),
+        None => OBJECT_ROWS.under(service),
+    };
+    let Some(row) = range.first(rows)? else { return Ok(None) };
+    Ok(Some(row.key()?.key.into()))
 }

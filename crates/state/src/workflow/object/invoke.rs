@@ -12,21 +12,19 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::workflow::object::{ID_BYTES, OWN_TIMER, check_key, failure, id_of, is_deployed};
 use cairn_model::rules::workflow::{invalid, path};
-
 use cairn_model::spans;
 
-use super::store::{Object, Part};
-use super::{CANCELLED, Refusable, attempt, directory, entry_of, invocation, is_admitted, queue, results, share};
+use super::{
+    CANCELLED, Refusable, attempt, directory, entry_of, invocation, is_admitted, queue, results, share, store,
+};
 use crate::calendar;
-use crate::damage;
-use crate::damage::Subject;
+use crate::damage::{self, Subject};
 use crate::machine::Apply;
 use crate::namespace::account::{self, Growth};
-use crate::table::Table;
+use crate::schema::{OBJECT_QUEUES, Object, Part, RunKey, Topic};
 use crate::workflow::change::{check_live, create};
 use crate::workflow::{
-    append, clear_timers, end, find, has_large_runs, host, key, put, quarantine, retention, set_timer, settings,
-    take_listed,
+    append, clear_timers, end, find, has_large_runs, host, put, quarantine, retention, set_timer, settings, take_listed,
 };
 
 /// The failure code of a call that would wait for itself: Loop Detected.
@@ -54,7 +52,7 @@ pub(crate) fn invoke_from_outside(apply: &mut Apply<'_>, call: &Invoke, user: &s
 
 /// What a call has from its caller.
 pub(super) struct Origin {
-    pub(super) id: results::Topic,
+    pub(super) id: Topic,
     /// Another run may wait for it, and so close a cycle.
     pub(super) is_awaited: bool,
     /// The caller's span. A header of the call takes precedence.
@@ -62,7 +60,7 @@ pub(super) struct Origin {
 }
 
 pub(super) struct Invoked {
-    pub(super) id: results::Topic,
+    pub(super) id: Topic,
     pub(super) is_new: bool,
     /// It is of a workflow's main handler.
     pub(super) is_main: bool,
@@ -265,13 +263,13 @@ pub(in crate::workflow) fn on_ended(apply: &mut Apply<'_>, run: &mut Run, end: &
     let outcome = results::ending(run, end);
     results::keep(apply, run, &outcome)?;
     results::answer_waiters(apply, &run.key.clone(), &outcome, Some(run))?;
-    if queue::leave(apply, run)? { admit_first(apply, &Object::of(run)) } else { Ok(()) }
+    if queue::leave(apply, run)? { admit_first(apply, Object::of(run)) } else { Ok(()) }
 }
 
 /// Gives an object to the first call of its queue.
-pub(super) fn admit_first(apply: &mut Apply<'_>, object: &Object) -> Result<(), Fault> {
-    while let Some(row) = queue::first(&apply.rows, object)? {
-        if let Some(mut next) = take_listed(apply, Table::Objects, &row)? {
+pub(super) fn admit_first(apply: &mut Apply<'_>, object: Object<'_>) -> Result<(), Fault> {
+    while let Some(row) = OBJECT_QUEUES.under(Part(object)).first(&apply.rows)? {
+        if let Some(mut next) = take_listed(apply, &row)? {
             if !is_admitted(&next) || !apply.has(crate::format::CONTAINMENT) {
                 admit(apply, &mut next)?;
             }
@@ -285,13 +283,12 @@ pub(super) fn admit_first(apply: &mut Apply<'_>, object: &Object) -> Result<(), 
 pub(in crate::workflow) fn on_removed(apply: &mut Apply<'_>, run: &Run) -> Result<(), Fault> {
     let Some(invocation) = &run.invocation else { return Ok(()) };
     if invocation.access() == HandlerAccess::Main {
-        Object::of(run).clear(apply, Part::State)?;
-        Object::of(run).clear(apply, Part::Promise)?;
+        store::clear(apply, Object::of(run))?;
     }
     results::unregister(apply, run)
 }
 
 /// The key of an invocation's run.
-pub(super) fn run_key(apply: &Apply<'_>, id: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
-    Ok(results::row(&apply.rows, id)?.map(|row| key(&row.workflow, &row.id)))
+pub(super) fn run_key(apply: &Apply<'_>, id: &[u8]) -> Result<Option<RunKey>, Fault> {
+    Ok(results::row(&apply.rows, id)?.map(|row| RunKey::new(&row.workflow, &row.id)))
 }

@@ -14,8 +14,8 @@ use cairn_model::rules::service::program_of;
 use cairn_model::rules::task;
 use cairn_model::table::Read;
 
-use super::directory::{deployment, first_run};
-use super::{Refusable, directory};
+use super::Refusable;
+use super::directory::{self, deployment, first_run};
 use crate::machine::Apply;
 use crate::workflow::short;
 use crate::{job, namespace, publish, service};

@@ -21,24 +21,6 @@
 //! | `operate` | what a handler asks for |
 //! | `check` | the invariants of these rows |
 //! | `attempt` | the records of attempts at deployments |
-//!
-//! | tag in `Objects`, after the service and the key | key | value |
-//! |---|---|---|
-//! | `c` | | [`v1::ObjectSize`] |
-//! | `p` | name | the promise's [`v1::CallOutcome`] |
-//! | `q` | ticket | the run's key |
-//! | `s` | name | the state's value |
-//!
-//! | tag in `Invocations` | key | value |
-//! |---|---|---|
-//! | `i` | invocation id | [`v1::InvocationRow`] |
-//! | `k` | hash of the handler and the idempotency key | invocation id |
-//! | `e` | calendar time, that hash | invocation id |
-//! | `w` | invocation id, or hash of a promise's name; run, call | the waiting run's key |
-//! | `a` | that id or hash, while its waiters are being answered | the ended run; empty for a promise |
-//! | `o` | the same | their [`v1::CallOutcome`] |
-//! | `d` | deployment, run | the key of a run that has not ended |
-//! | `r` | deployment that has changed; a byte if it is only superseded | the key under `d` of the last run that was told |
 
 mod attempt;
 pub(crate) mod check;
@@ -67,7 +49,7 @@ pub(crate) use self::directory::change_deployment;
 pub use self::directory::{
     all as deployments, deployment, first_run, handler_of, list_deployments, service, service_at,
 };
-pub(super) use self::directory::{check_hosted, has_untold, put_hosted, tell_runs};
+pub(super) use self::directory::{check_hosted, has_pending_notices, notify_runs, put_hosted};
 pub(crate) use self::invoke::invoke_from_outside;
 pub(super) use self::invoke::{as_main, cancel, on_ended, on_removed, on_timer, started};
 pub(crate) use self::names::first_of as first_name_of;
@@ -75,7 +57,7 @@ pub(super) use self::names::release as release_name;
 pub(crate) use self::operate::signal_from_outside;
 pub(super) use self::operate::{Awaited, note_awaited, operate_for_host};
 pub use self::results::find_invocation;
-pub(super) use self::results::{answer_more, forget_results, has_old_results, stop_awaiting, stop_waiting, unanswered};
+pub(super) use self::results::{answer_more, forget_results, has_old_results, stop_awaiting, stop_waiting};
 pub(crate) use self::results::{each_result, migrate as migrate_results};
 pub use self::store::{each_object, get_object, state_page};
 use crate::machine::Apply;

@@ -3,10 +3,9 @@
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::SERVICE_NAMES_MAX;
-use cairn_model::proto::v1::NamespacePermission;
 use cairn_model::proto::v1::durable_service::Kind;
-use cairn_model::proto::v1::{Deployment, DurableService, WorkflowRow};
-use cairn_model::table::{Read, Table, prefix_range};
+use cairn_model::proto::v1::{Deployment, DurableService, NamespacePermission, WorkflowRow};
+use cairn_model::table::Read;
 
 use super::directory::{deployment, service};
 use super::{Refusable, counters, counters_mut};
@@ -14,9 +13,9 @@ use crate::auth::Rights;
 use crate::damage::Subject;
 use crate::machine::Apply;
 use crate::namespace::account::{self, Delta};
-use crate::table::ALL;
-use crate::workflow::{first_key, host, settings};
-use crate::{namespace, table};
+use crate::namespace::{self};
+use crate::schema::{DURABLE_SERVICES, OBJECT_ROWS, RUNS, WORKFLOWS};
+use crate::workflow::{host, settings};
 
 fn kind_name(kind: Kind) -> &'static str {
     match kind {
@@ -27,13 +26,14 @@ fn kind_name(kind: Kind) -> &'static str {
 }
 
 fn is_in_use(rows: &impl Read, name: &str) -> Result<bool, Fault> {
-    let has_rows = |table| Ok(first_key(rows, table, prefix_range(&[name.as_bytes(), &[0]].concat()))?.is_some());
-    Ok::<_, Fault>(has_rows(Table::DurableServices)? || has_rows(Table::Objects)? || has_rows(Table::Runs)?)
+    Ok(DURABLE_SERVICES.under(name).has_rows(rows)?
+        || OBJECT_ROWS.under(name).has_rows(rows)?
+        || RUNS.under(name).has_rows(rows)?)
 }
 
 /// A name that belongs to a namespace.
 pub(crate) fn first_of(rows: &impl Read, namespace: &str) -> Result<Option<String>, Fault> {
-    for row in table::collect::<WorkflowRow>(rows, Table::Workflows, ALL)? {
+    for row in WORKFLOWS.all().values(rows)? {
         if row.namespace == namespace && is_in_use(rows, &row.name)? {
             return Ok(Some(row.name));
         }
@@ -92,10 +92,7 @@ pub(super) fn check_share(rows: &impl Read, namespace: &str, services: &[Durable
         new += u64::from(settings::find(rows, &service.name)?.namespace != namespace);
     }
     crate::namespace::store::check_share(rows, namespace, ("names of services", SERVICE_NAMES_MAX), new, || {
-        Ok(table::collect::<WorkflowRow>(rows, Table::Workflows, ALL)?
-            .iter()
-            .filter(|row| row.namespace == namespace)
-            .count() as u64)
+        Ok(WORKFLOWS.all().values(rows)?.iter().filter(|row| row.namespace == namespace).count() as u64)
     })
 }
 
@@ -116,7 +113,7 @@ pub(in crate::workflow) fn release(apply: &mut Apply<'_>, name: &str) -> Result<
     match host::newest(apply, name)? {
         Some(_) => settings::write(apply, &WorkflowRow { namespace: String::new(), ..row }),
         None => {
-            apply.rows.remove(Table::Workflows, name.as_bytes())?;
+            WORKFLOWS.remove(&mut apply.rows, name)?;
             // This drops the account if it is empty.
             account::add(apply, name, Delta::default())
         }

@@ -3,8 +3,7 @@
 //! An operation may change any run, its own included, so none is taken meanwhile. It changes nothing if it is refused.
 
 use bytes::Bytes;
-use cairn_model::error::AuthReject;
-use cairn_model::error::{Fault, KvReject, Reject};
+use cairn_model::error::{AuthReject, Fault, KvReject, Reject};
 use cairn_model::error_text::Cause;
 use cairn_model::ids::TaskId;
 use cairn_model::limits::RUN_CHILDREN_MAX;
@@ -17,19 +16,17 @@ use cairn_model::rules::workflow::object::{
     BUILT_IN, CANCEL_SIGNAL, check_bytes, check_invoke_within, check_signal, failure, id_of, is_deployed,
 };
 use cairn_model::rules::workflow::{invalid, is_ended, path};
-use cairn_model::table::Table;
 use prost::Message as _;
 
 use super::invoke::{Origin, invoke, run_key};
-use super::results::Topic;
-use super::store::{Object, Part};
-use super::{ALREADY_INVOKED, Refusable, code_of, entry_of, results, value};
+use super::{ALREADY_INVOKED, Refusable, code_of, entry_of, results, store, value};
 use crate::command::is_put_off;
 use crate::machine::Apply;
+use crate::namespace;
 use crate::namespace::account::Growth;
-use crate::workflow::effect::Outcome;
-use crate::workflow::{append, cancel, derived_key, effect, has_large_runs, put, retention, signal, take, value_max};
-use crate::{namespace, table};
+use crate::schema::{Object, RUNS, Topic};
+use crate::workflow::effect::{self, Outcome};
+use crate::workflow::{append, cancel, derived_key, has_large_runs, put, retention, signal, take, value_max};
 
 /// Whose permissions a handler has.
 pub(super) struct Actor {
@@ -121,25 +118,25 @@ pub(super) fn perform(
             invalid("handler", "it is shared, and may not change the state".into())
         }
         Kind::ReadState(name) => {
-            Ok(Done::answer(CallOutcome { value: object.read(&apply.rows, name)?, ..CallOutcome::default() }))
+            Ok(Done::answer(CallOutcome { value: store::state(&apply.rows, object, name)?, ..CallOutcome::default() }))
         }
         Kind::ListState(_) => {
-            let names = serde_json::to_vec(&object.names(&apply.rows, Part::State)?).expect("strings become JSON");
+            let names = serde_json::to_vec(&store::state_names(&apply.rows, object)?).expect("strings become JSON");
             check_bytes("the names of the state", names.len(), value_max(apply)).map(|()| Done::answer(value(names)))
         }
         Kind::WriteState(it) => {
-            object.write(apply, Part::State, &it.name, it.value.as_deref())?.map(|()| Done::default())
+            store::set_state(apply, object, &it.name, it.value.as_deref())?.map(|()| Done::default())
         }
         Kind::ClearState(_) => {
-            object.clear(apply, Part::State)?;
+            store::clear_state(apply, object)?;
             // A workflow's promises stay for its life. An object has no other end.
             if access == HandlerAccess::Exclusive {
-                object.clear(apply, Part::Promise)?;
+                store::clear_promises(apply, object)?;
             }
             Ok(Done::default())
         }
-        Kind::PeekPromise(name) => Ok(Done::answer(object.promise(&apply.rows, name)?.unwrap_or_default())),
-        Kind::AwaitPromise(name) => match object.promise(&apply.rows, name)? {
+        Kind::PeekPromise(name) => Ok(Done::answer(store::promise(&apply.rows, object, name)?.unwrap_or_default())),
+        Kind::AwaitPromise(name) => match store::promise(&apply.rows, object, name)? {
             Some(outcome) => Ok(Done::answer(outcome)),
             None if run.promises.len() >= RUN_CHILDREN_MAX && !is_unlimited(apply, run) => {
                 invalid("promise", format!("{name:?}; a run waits for at most {RUN_CHILDREN_MAX} promises"))
@@ -147,7 +144,7 @@ pub(super) fn perform(
             None => results::wait(apply, &promise(name), run, operation.answer)?
                 .map(|()| Done::awaiting(Awaited::Promise(promise(name)))),
         },
-        Kind::CompletePromise(it) if object.promise(&apply.rows, &it.name)?.is_some() => {
+        Kind::CompletePromise(it) if store::promise(&apply.rows, object, &it.name)?.is_some() => {
             Ok(Done::answer(failure(409, "promise was already completed")))
         }
         Kind::CompletePromise(it) => {
@@ -157,7 +154,7 @@ pub(super) fn perform(
                 0,
                 &it.outcome.clone().unwrap_or_default(),
             ));
-            if let Err(reject) = object.write(apply, Part::Promise, &it.name, Some(&outcome.encode_to_vec()))? {
+            if let Err(reject) = store::set_promise(apply, object, &it.name, Some(&outcome))? {
                 return Ok(Err(reject));
             }
             results::answer_waiters(apply, &promise(&it.name), &outcome, None)?;
@@ -289,7 +286,7 @@ fn send_signal(apply: &mut Apply<'_>, signal: &SignalInvocation, actor: &Actor) 
         return Ok(Err(reject));
     }
     let Some(key) = run_key(apply, &results::parse_id(&signal.id).unwrap_or_default())? else { return Ok(Ok(false)) };
-    let Some(run) = table::find::<Run>(&apply.rows, Table::Runs, &key)? else { return Ok(Ok(false)) };
+    let Some(run) = RUNS.get(&apply.rows, &key)? else { return Ok(Ok(false)) };
     match actor.permit(apply, &run.workflow, &run.id)? {
         Ok(()) if is_ended(&run) => return Ok(Ok(false)),
         Ok(()) if signal.number == CANCEL_SIGNAL => {

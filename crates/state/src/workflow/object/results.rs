@@ -1,7 +1,5 @@
 //! Invocation ids, the results that are kept under idempotency keys, and the runs that wait for a result or a promise.
 
-use std::ops::Bound;
-
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{RESULTS_BYTES_MAX, RUN_CHILDREN_MAX, RUN_COMMAND_BYTES_MAX, WAITERS_MAX};
 use cairn_model::proto::v1::run_entry::Kind;
@@ -12,34 +10,29 @@ use cairn_model::proto::v1::{
 use cairn_model::rules::workflow::is_ended;
 pub(crate) use cairn_model::rules::workflow::object::parse_id;
 use cairn_model::rules::workflow::object::{ID_BYTES, id_of, is_deployed};
-use cairn_model::table::{KeyRange, Read, Table, prefix_range};
+use cairn_model::table::Read;
 use cairn_model::time::WallTime;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
 use super::{Refusable, counters, counters_mut, entry_of, outcome_of};
+use crate::calendar;
 use crate::damage::Subject;
 use crate::machine::Apply;
 use crate::namespace::account::{self, Delta};
-use crate::table::{key_number, number_key};
-use crate::workflow::{
-    append_result, entry_key, find, first_key, first_rows, has_large_runs, key_of, overflow, put, take,
+use crate::schema::{
+    EntryKey, IDEMPOTENCY_KEYS, INVOCATIONS, KEPT_RESULTS, KeptResultKey, RUN_ENTRIES, RUNS, RunKey, Topic, TopicRef,
+    UNANSWERED, UNANSWERED_OUTCOMES, WAITERS, WaiterKey,
 };
-use crate::{calendar, table};
+use crate::table::{OwnedRow, Range};
+use crate::workflow::{append_result, find, has_large_runs, overflow, put, take};
 
 /// What a result takes beside its row: two keys with their values.
 pub(super) const INDEX_BYTES: u64 = 100;
 
-/// What runs wait for: an invocation's id, or the hash of a promise's name.
-pub(super) type Topic = [u8; ID_BYTES];
-
 /// Callers choose these texts, so the hash must resist collisions.
 pub(super) fn hash(parts: &[&str]) -> Topic {
     digest(&SHA256, parts.join("\0").as_bytes()).as_ref()[..ID_BYTES].try_into().expect("SHA-256 is longer")
-}
-
-pub(super) fn tagged(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
-    [&[tag], &parts.concat()[..]].concat()
 }
 
 fn idempotent(service: &str, key: &str, handler: &str, idempotency_key: &str) -> Topic {
@@ -47,7 +40,7 @@ fn idempotent(service: &str, key: &str, handler: &str, idempotency_key: &str) ->
 }
 
 pub(super) fn row(rows: &impl Read, id: &[u8]) -> Result<Option<InvocationRow>, Fault> {
-    table::find(rows, Table::Invocations, &tagged(b'i', &[id]))
+    INVOCATIONS.get(rows, id)
 }
 
 /// The id of the invocation that a name stands for. One that is written out need not exist.
@@ -55,7 +48,7 @@ pub(super) fn resolve(rows: &impl Read, name: &InvocationName) -> Result<Option<
     let HandlerName { service, key, handler } = name.target.clone().unwrap_or_default();
     let id = match (&*name.id, &*name.idempotency_key) {
         ("", "") => find(rows, &service, &key)?.filter(|run| run.invocation.is_some()).map(|run| run.key.to_vec()),
-        ("", once) => rows.get(Table::Invocations, &tagged(b'k', &[&idempotent(&service, &key, &handler, once)]))?,
+        ("", once) => IDEMPOTENCY_KEYS.get(rows, idempotent(&service, &key, &handler, once))?,
         (text, _) => return Ok(parse_id(text)),
     };
     Ok(id.and_then(|id| id.try_into().ok()))
@@ -67,7 +60,7 @@ pub(super) fn outcome(rows: &impl Read, id: &[u8]) -> Result<Option<InvocationRo
     if found.outcome.is_none()
         && let Some(run) = find(rows, &found.workflow, &found.id)?.filter(is_ended)
     {
-        let end: Option<RunEntry> = table::find(rows, Table::RunEntries, &entry_key(run.number, run.entries - 1))?;
+        let end = RUN_ENTRIES.get(rows, EntryKey { run: run.number, position: run.entries - 1 })?;
         found.outcome = end.map(|end| ending(&run, &end));
     }
     Ok(Some(found))
@@ -107,58 +100,62 @@ pub(super) fn row_of(run: &Run) -> (InvocationRow, Option<Topic>) {
 /// Makes a new run known by its invocation id and its idempotency key.
 pub(super) fn register(apply: &mut Apply<'_>, run: &Run) -> Result<(), Fault> {
     let (row, once) = row_of(run);
-    apply.rows.put(Table::Invocations, &tagged(b'i', &[&run.key]), &row.encode_to_vec())?;
-    once.iter().try_for_each(|once| apply.rows.put(Table::Invocations, &tagged(b'k', &[once]), &run.key))
+    INVOCATIONS.put(&mut apply.rows, &run.key, &row)?;
+    if let Some(once) = once {
+        IDEMPOTENCY_KEYS.put(&mut apply.rows, once, &run.key)?;
+    }
+    Ok(())
 }
 
 /// Keeps the result of a run that has an idempotency key.
 pub(super) fn keep(apply: &mut Apply<'_>, run: &Run, outcome: &CallOutcome) -> Result<(), Fault> {
     let (row, Some(once)) = row_of(run) else { return Ok(()) };
-    let row = InvocationRow { outcome: Some(outcome.clone()), ..row }.encode_to_vec();
+    let row = InvocationRow { outcome: Some(outcome.clone()), ..row };
+    let bytes = row.encoded_len() as u64 + INDEX_BYTES;
     let kept_ms = run.invocation.as_ref().map_or(0, |it| it.idempotency_ms);
-    let until = calendar::now(&apply.head).unwrap_or_default().0 + kept_ms;
+    let until_ms = calendar::now(&apply.head).unwrap_or_default().0 + kept_ms;
     // Before format 8 the counter may have wrapped.
-    counters_mut(apply).results_bytes =
-        counters(&apply.head).results_bytes.wrapping_add(row.len() as u64 + INDEX_BYTES);
-    account::add(apply, &run.workflow, Delta::bytes(row.len() as u64 + INDEX_BYTES))?;
-    apply.rows.put(Table::Invocations, &tagged(b'i', &[&run.key]), &row)?;
-    apply.rows.put(Table::Invocations, &tagged(b'e', &[&number_key(until), &once]), &run.key)
+    counters_mut(apply).results_bytes = counters(&apply.head).results_bytes.wrapping_add(bytes);
+    account::add(apply, &run.workflow, Delta::bytes(bytes))?;
+    INVOCATIONS.put(&mut apply.rows, &run.key, &row)?;
+    KEPT_RESULTS.put(&mut apply.rows, KeptResultKey { until_ms, once }, &run.key)
 }
 
 /// Forgets the invocation id of a run that is deleted, unless its result is kept.
 pub(super) fn unregister(apply: &mut Apply<'_>, run: &Run) -> Result<(), Fault> {
     if row(&apply.rows, &run.key)?.is_some_and(|row| row.outcome.is_none()) {
-        apply.rows.remove(Table::Invocations, &tagged(b'i', &[&run.key]))?;
+        INVOCATIONS.remove(&mut apply.rows, &run.key)?;
     }
     Ok(())
 }
 
 /// Visits the service and the size of each kept result.
 pub(crate) fn each_result(rows: &impl Read, mut visit: impl FnMut(&str, u64)) -> Result<(), Fault> {
-    rows.scan(Table::Invocations, prefix_range(b"e"), &mut |_, id| {
-        if let Some(kept) = row(rows, id)? {
+    KEPT_RESULTS.all().for_each(rows, |listing| {
+        if let Some(kept) = row(rows, &listing.value()?)? {
             visit(&kept.workflow, kept.encoded_len() as u64 + INDEX_BYTES);
         }
-        Ok(std::ops::ControlFlow::Continue(()))
+        Ok(())
     })
 }
 
-fn old(now: WallTime) -> KeyRange {
-    (Bound::Included(vec![b'e']), Bound::Excluded(tagged(b'e', &[&number_key(now.0 + 1)])))
+/// The kept results whose time is over.
+fn expired(now: WallTime) -> Range<KeptResultKey, Vec<u8>> {
+    KEPT_RESULTS.all().before(KeptResultKey { until_ms: now.0 + 1, once: Topic::default() })
 }
 
 pub(in crate::workflow) fn has_old_results(rows: &impl Read, now: WallTime) -> Result<bool, Fault> {
-    Ok(first_key(rows, Table::Invocations, old(now))?.is_some())
+    expired(now).has_rows(rows)
 }
 
 /// Forgets up to `most` idempotency keys whose time has come, and returns their number.
 pub(in crate::workflow) fn forget_results(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
-    let due = first_rows(&apply.rows, Table::Invocations, old(calendar::now(&apply.head).unwrap_or_default()), most)?;
-    for (place, id) in &due {
+    let due = expired(calendar::now(&apply.head).unwrap_or_default()).take(&apply.rows, most)?;
+    for listing @ OwnedRow { value: id, .. } in &due {
         sometimes!("an idempotency key was forgotten");
 
-        apply.rows.remove(Table::Invocations, place)?;
-        apply.rows.remove(Table::Invocations, &tagged(b'k', &[&place[9..]]))?;
+        listing.slot.remove(&mut apply.rows)?;
+        IDEMPOTENCY_KEYS.remove(&mut apply.rows, listing.key()?.once)?;
         let Some(kept) = row(&apply.rows, id)? else {
             apply.found.report(Subject::Indexes, format!("the result of {} is lost", id_of(id)));
             continue;
@@ -167,10 +164,10 @@ pub(in crate::workflow) fn forget_results(apply: &mut Apply<'_>, most: usize) ->
         apply.found.subtract(&mut apply.head.objects.get_or_insert_default().results_bytes, bytes, Subject::Indexes);
         account::add(apply, &kept.workflow, -Delta::bytes(bytes))?;
         if find(&apply.rows, &kept.workflow, &kept.id)?.is_some() {
-            let row = InvocationRow { outcome: None, ..kept }.encode_to_vec();
-            apply.rows.put(Table::Invocations, &tagged(b'i', &[id]), &row)?;
+            let row = InvocationRow { outcome: None, ..kept };
+            INVOCATIONS.put(&mut apply.rows, id, &row)?;
         } else {
-            apply.rows.remove(Table::Invocations, &tagged(b'i', &[id]))?;
+            INVOCATIONS.remove(&mut apply.rows, id)?;
         }
     }
     Ok(due.len())
@@ -178,43 +175,46 @@ pub(in crate::workflow) fn forget_results(apply: &mut Apply<'_>, most: usize) ->
 
 /// Has a run's call answered with the outcome of a topic.
 pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -> Refusable<()> {
-    let (mut start, end) = prefix_range(&tagged(b'w', &[topic]));
+    let own = RunKey::of(run);
     // From format 8 on there is no limit, and this only prunes. An SDK's loop may wait thousands of times, and counts once.
     let counts_runs = has_large_runs(apply);
     let mut live = 0;
+    let mut rest = WAITERS.under(TopicRef(topic));
     while live < WAITERS_MAX
-        && let Some((mut place, key)) = first_rows(&apply.rows, Table::Invocations, (start, end.clone()), 1)?.pop()
+        && let Some(waiter) = rest.first(&apply.rows)?
     {
-        match waiter(&apply.rows, &place, &key)? {
-            None => drop(apply.rows.remove(Table::Invocations, &place)?),
-            Some(_) if counts_runs && key == key_of(run) && is_deployed(run) => break,
-            Some(_) => {
-                live += 1;
-                if counts_runs && key != key_of(run) {
-                    place[1 + ID_BYTES + 8..].fill(u8::MAX);
-                }
+        let mut key = waiter.key()?;
+        if !is_waiting(&apply.rows, key, &waiter.value)? {
+            waiter.slot.remove(&mut apply.rows)?;
+        } else if counts_runs && waiter.value == own && is_deployed(run) {
+            break;
+        } else {
+            live += 1;
+            if counts_runs && waiter.value != own {
+                // Skip the other calls of that run.
+                key.call = u64::MAX;
             }
         }
-        start = Bound::Excluded(place);
+        rest = WAITERS.under(TopicRef(topic)).after(key);
     }
     // A promise that was deleted since must not give a new waiter its old value.
-    if apply.rows.get(Table::Invocations, &tagged(b'a', &[topic]))?.is_some() || live >= WAITERS_MAX && !counts_runs {
+    if UNANSWERED.contains(&apply.rows, topic)? || live >= WAITERS_MAX && !counts_runs {
         let what = "the calls that wait for one result or promise".into();
         return Ok(Err(Reject::LimitReached { what, limit: WAITERS_MAX as u64 }));
     }
-    let key = tagged(b'w', &[topic, &number_key(run.number), &number_key(call)]);
-    apply.rows.put(Table::Invocations, &key, &key_of(run)).map(Ok)
+    WAITERS.put(&mut apply.rows, WaiterKey { topic: TopicRef(topic), run: run.number, call }, &own).map(Ok)
 }
 
 /// The calls of a run that wait for a topic, up to `RUN_CHILDREN_MAX`.
 pub(super) fn calls_for(rows: &impl Read, topic: &[u8], run: &Run) -> Result<Vec<u64>, Fault> {
-    let own = first_rows(
-        rows,
-        Table::Invocations,
-        prefix_range(&tagged(b'w', &[topic, &number_key(run.number)])),
-        RUN_CHILDREN_MAX,
-    )?;
-    own.iter().map(|(place, _)| key_number(&place[place.len() - 8..])).collect()
+    let own = waits_of(topic, run).take(rows, RUN_CHILDREN_MAX)?;
+    own.iter().map(|waiter| Ok(waiter.key()?.call)).collect()
+}
+
+/// The rows by which a run waits for a topic.
+fn waits_of(topic: &[u8], run: &Run) -> Range<WaiterKey<'static>, RunKey> {
+    let key = |call| WaiterKey { topic: TopicRef(topic), run: run.number, call };
+    WAITERS.between(key(0), key(u64::MAX))
 }
 
 /// A Rust handler has dropped a call, which is not among the run's pending ones any more. Returns the invocation that it
@@ -231,21 +231,20 @@ pub(in crate::workflow) fn stop_awaiting(
         .filter(|it| is_last && run.children.contains(it));
     // A child's end finds its caller by this row.
     if callee.is_none() {
-        apply
-            .rows
-            .remove(Table::Invocations, &tagged(b'w', &[topic, &number_key(run.number), &number_key(dropped.call)]))?;
+        WAITERS.remove(&mut apply.rows, WaiterKey { topic: TopicRef(topic), run: run.number, call: dropped.call })?;
     }
     run.promises.retain(|other| !is_last || other != topic);
     Ok(callee)
 }
 
-/// The call of a waiter's row, unless its run has ended, or has restarted or been reset since.
-fn waiter(rows: &impl Read, place: &[u8], key: &[u8]) -> Result<Option<u64>, Fault> {
-    let (topic, numbers) = place[1..].split_at(ID_BYTES);
-    let (number, call) = (key_number(&numbers[..8])?, key_number(&numbers[8..])?);
-    let awaits = |run: &Run| is_deployed(run) || run.pending.iter().any(|it| it.call == call && it.topic == topic);
-    let run: Option<Run> = table::find(rows, Table::Runs, key)?;
-    Ok(run.filter(|run| run.number == number && !is_ended(run) && awaits(run)).map(|_| call))
+/// Whether a waiter's row still holds. Its run may have ended, restarted or been reset since.
+fn is_waiting(rows: &impl Read, waiter: WaiterKey<'_>, key: &RunKey) -> Result<bool, Fault> {
+    let Some(run) = RUNS.get(rows, key)? else { return Ok(false) };
+    if run.number != waiter.run || is_ended(&run) {
+        return Ok(false);
+    }
+    // Only the row of a Rust handler's run lists its pending calls.
+    Ok(is_deployed(&run) || run.pending.iter().any(|it| it.call == waiter.call && it.topic == waiter.topic.0))
 }
 
 /// Answers the calls that wait for a topic. `ended` is the run whose result that is; it is taken, and no other is.
@@ -257,31 +256,37 @@ pub(super) fn answer_waiters(
     outcome: &CallOutcome,
     ended: Option<&Run>,
 ) -> Result<(), Fault> {
-    let unfinished = tagged(b'a', &[topic]);
-    if apply.rows.get(Table::Invocations, &unfinished)?.is_some() {
+    if UNANSWERED.contains(&apply.rows, topic)? {
         // All waiters are those of an earlier promise with this name.
         return Ok(());
     }
-    let (mut start, end) = prefix_range(&tagged(b'w', &[topic]));
+    let mut rest = WAITERS.under(TopicRef(topic));
     let copies_max = (WAITERS_MAX * RUN_COMMAND_BYTES_MAX / outcome.encoded_len().max(1)).clamp(1, WAITERS_MAX);
     // The number of the last deployment's run that got a copy, and that entry's position. A run's waits are adjacent.
     let mut copied = None;
     let mut copies = 0;
-    while let Some((place, key)) = first_rows(&apply.rows, Table::Invocations, (start, end.clone()), 1)?.pop() {
-        start = Bound::Excluded(place.clone());
-        let number = key_number(&place[1 + ID_BYTES..][..8])?;
+    while let Some(waiter) = rest.first(&apply.rows)? {
+        let key @ WaiterKey { run: number, call, .. } = waiter.key()?;
+        rest = WAITERS.under(TopicRef(topic)).after(key);
         let same_as = copied.filter(|(run, _)| *run == number).map_or(0, |(_, position)| position);
         copies += usize::from(same_as == 0);
         if copies > copies_max && has_large_runs(apply) {
-            apply.rows.put(Table::Invocations, &unfinished, &ended.map(Run::encode_to_vec).unwrap_or_default())?;
-            return apply.rows.put(Table::Invocations, &tagged(b'o', &[topic]), &outcome.encode_to_vec());
+            UNANSWERED.put(&mut apply.rows, topic, ended.unwrap_or(&Run::default()))?;
+            return UNANSWERED_OUTCOMES.put(&mut apply.rows, topic, outcome);
         }
         let outcome = if same_as == 0 { outcome } else { &CallOutcome::default() };
-        apply.rows.remove(Table::Invocations, &place)?;
-        ended.iter().try_for_each(|ended| overflow::forget_child(apply, number, ended))?;
-        let is_own = ended.is_some_and(|ended| key_of(ended) == key);
-        let Some(call) = waiter(&apply.rows, &place, &key)?.filter(|_| !is_own) else { continue };
-        let Some(mut run) = take(apply, &key)? else { continue };
+        waiter.slot.remove(&mut apply.rows)?;
+        if let Some(ended) = ended {
+            overflow::forget_child(apply, number, ended)?;
+            if RunKey::of(ended) == waiter.value {
+                // The run has waited for itself, and is taken already.
+                continue;
+            }
+        }
+        if !is_waiting(&apply.rows, key, &waiter.value)? {
+            continue;
+        }
+        let Some(mut run) = take(apply, &waiter.value)? else { continue };
         run.children.retain(|child| ended.is_none_or(|it| (&it.workflow, &it.id) != (&child.workflow, &child.id)));
         if has_large_runs(apply) {
             overflow::forget_promise(apply, &mut run, topic)?;
@@ -301,51 +306,51 @@ pub(super) fn answer_waiters(
     Ok(())
 }
 
-/// The key of the first topic whose waiters are not all answered.
-pub(in crate::workflow) fn unanswered(rows: &impl Read) -> Result<Option<Vec<u8>>, Fault> {
-    first_key(rows, Table::Invocations, prefix_range(b"a"))
-}
-
 /// Answers further waiters of one topic, unless `most` is 0. Returns the number of topics.
 pub(in crate::workflow) fn answer_more(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
-    let Some(place) = unanswered(&apply.rows)?.filter(|_| most > 0) else { return Ok(0) };
-    let topic = &place[1..];
-    let ended = table::find::<Run>(&apply.rows, Table::Invocations, &place)?.filter(|run| run.number > 0);
-    let outcome = table::find(&apply.rows, Table::Invocations, &tagged(b'o', &[topic]))?;
+    if most == 0 {
+        return Ok(0);
+    }
+    let Some(unanswered) = UNANSWERED.all().first(&apply.rows)? else { return Ok(0) };
+    let topic = unanswered.key()?;
+    let ended = if unanswered.value.number > 0 { Some(&unanswered.value) } else { None };
+    let outcome = UNANSWERED_OUTCOMES.get(&apply.rows, topic)?;
     let outcome = outcome.unwrap_or_else(|| super::failure(410, "the result was lost"));
-    apply.rows.remove(Table::Invocations, &place)?;
-    apply.rows.remove(Table::Invocations, &tagged(b'o', &[topic]))?;
-    answer_waiters(apply, topic, &outcome, ended.as_ref()).map(|()| 1)
+    unanswered.slot.remove(&mut apply.rows)?;
+    UNANSWERED_OUTCOMES.remove(&mut apply.rows, topic)?;
+    answer_waiters(apply, topic, &outcome, ended)?;
+    Ok(1)
 }
 
 /// Removes the rows of waiters whose promise will not be completed.
 pub(in crate::workflow) fn stop_waiting(apply: &mut Apply<'_>, topic: &[u8], run: &Run) -> Result<(), Fault> {
-    let own = prefix_range(&tagged(b'w', &[topic, &number_key(run.number)]));
-    let rows = first_rows(&apply.rows, Table::Invocations, own, usize::MAX)?;
-    rows.iter().try_for_each(|(place, _)| apply.rows.remove(Table::Invocations, place).map(drop))
+    waits_of(topic, run).clear(&mut apply.rows).map(drop)
 }
 
 /// Before format 8, a child that a run started after a reset could take the id of an earlier call, and so overwrite its
 /// result. This gives each such idempotency key a failure as its result, so that its call is still not repeated.
 pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    let (mut lost, mut bytes) = (Vec::new(), 0);
-    apply.rows.scan(Table::Invocations, prefix_range(b"e"), &mut |place, id| {
-        match row(&apply.rows, id)?.filter(|row| row.outcome.is_some()) {
-            Some(row) => bytes += row.encoded_len() as u64 + INDEX_BYTES,
-            None => lost.push(place.to_vec()),
+    let mut lost = Vec::new();
+    let mut bytes = 0;
+    KEPT_RESULTS.all().for_each(&apply.rows, |listing| {
+        match row(&apply.rows, &listing.value()?)? {
+            Some(row) if row.outcome.is_some() => bytes += row.encoded_len() as u64 + INDEX_BYTES,
+            _ => lost.push(listing.key()?),
         }
-        Ok(std::ops::ControlFlow::Continue(()))
+        Ok(())
     })?;
     let outcome = Some(super::failure(410, "the call has ended, and its result was lost"));
-    let row = InvocationRow { outcome, ..InvocationRow::default() }.encode_to_vec();
-    for place in lost {
+    let row = InvocationRow { outcome, ..InvocationRow::default() };
+    for key in lost {
         // The hash of the key serves as a new id.
-        let id = &place[9..];
-        apply.rows.put(Table::Invocations, &place, id)?;
-        apply.rows.put(Table::Invocations, &tagged(b'k', &[id]), id)?;
-        apply.rows.put(Table::Invocations, &tagged(b'i', &[id]), &row)?;
-        bytes += row.len() as u64 + INDEX_BYTES;
+        let id = &key.once;
+        KEPT_RESULTS.put(&mut apply.rows, key, id)?;
+        IDEMPOTENCY_KEYS.put(&mut apply.rows, key.once, id)?;
+        INVOCATIONS.put(&mut apply.rows, id, &row)?;
+        bytes += row.encoded_len() as u64 + INDEX_BYTES;
     }
-    apply.head.objects.iter_mut().for_each(|counters| counters.results_bytes = bytes);
+    if let Some(counters) = &mut apply.head.objects {
+        counters.results_bytes = bytes;
+    }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! An object's state and its promises. An object without either has no row.
 
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
@@ -8,136 +8,131 @@ use cairn_model::limits::{
     COUNTED_MAX, OBJECT_BYTES_MAX, OBJECT_ENTRIES_MAX, OBJECTS_BYTES_MAX, RUN_PAGE_BYTES, RUNS_PAGE_MAX,
 };
 use cairn_model::proto::v1::operation::State;
-use cairn_model::proto::v1::{CallOutcome, GetObject, GetObjectReply, ObjectSize, Run};
-use cairn_model::table::{KeyRange, Read, Table, prefix_range};
-use prost::Message as _;
+use cairn_model::proto::v1::{CallOutcome, GetObject, GetObjectReply, ObjectSize};
+use cairn_model::table::Read;
 
 use super::{Refusable, counters, counters_mut};
-use crate::damage::Subject;
 use crate::machine::Apply;
 use crate::namespace::account::{self, Delta, Growth};
-use crate::table;
-use crate::workflow::first_rows;
+use crate::schema::{
+    OBJECT_PROMISES, OBJECT_QUEUES, OBJECT_ROWS, OBJECT_SIZES, OBJECT_STATES, Object, ObjectRowKey, Part, PromiseKey,
+    SizeKey, StateKey,
+};
+use crate::table::{Codec, Encoded, Slot};
 
-/// The tags of an object's rows. They are a stored format.
-#[derive(Clone, Copy)]
-#[repr(u8)]
-pub(super) enum Part {
-    Size = b'c',
-    Promise = b'p',
-    Queue = b'q',
-    State = b's',
+/// One value of an object's state.
+pub(super) fn state(rows: &impl Read, object: Object<'_>, name: &str) -> Result<Option<Bytes>, Fault> {
+    Ok(OBJECT_STATES.get(rows, StateKey { object: Part(object), name })?.map(Bytes::from))
 }
 
-/// The prefix of an object's rows. Neither a service's name nor a key has a zero byte.
-#[derive(PartialEq)]
-pub(super) struct Object(Vec<u8>);
-
-impl From<&Object> for Subject {
-    fn from(object: &Object) -> Self {
-        let mut names = object.0.split(|byte| *byte == 0).map(|name| String::from_utf8_lossy(name).into_owned());
-        Self::Object(names.next().unwrap_or_default(), names.next().unwrap_or_default())
-    }
+/// The outcome of a promise, if it is completed.
+pub(super) fn promise(rows: &impl Read, object: Object<'_>, name: &str) -> Result<Option<CallOutcome>, Fault> {
+    OBJECT_PROMISES.get(rows, PromiseKey { object: Part(object), name })
 }
 
-impl Object {
-    pub(super) fn named(service: &str, key: &str) -> Self {
-        Self([service.as_bytes(), &[0], key.as_bytes(), &[0]].concat())
-    }
-
-    pub(super) fn of(run: &Run) -> Self {
-        Self::named(&run.workflow, run.invocation.as_ref().map_or("", |it| &it.key))
-    }
-
-    /// The object that a row belongs to.
-    pub(super) fn of_row(key: &[u8]) -> Option<Self> {
-        let rest = key.splitn(3, |byte| *byte == 0).nth(2)?;
-        Some(Self(key[..key.len() - rest.len()].into()))
-    }
-
-    pub(super) fn key(&self, part: Part, rest: &[u8]) -> Vec<u8> {
-        [&self.0[..], &[part as u8], rest].concat()
-    }
-
-    pub(super) fn range(&self, part: Part) -> KeyRange {
-        prefix_range(&self.key(part, &[]))
-    }
-
-    fn name_in(&self, key: &[u8]) -> String {
-        String::from_utf8_lossy(&key[self.0.len() + 1..]).into_owned()
-    }
-
-    pub(super) fn read(&self, rows: &impl Read, name: &str) -> Result<Option<Bytes>, Fault> {
-        Ok(rows.get(Table::Objects, &self.key(Part::State, name.as_bytes()))?.map(Bytes::from))
-    }
-
-    pub(super) fn promise(&self, rows: &impl Read, name: &str) -> Result<Option<CallOutcome>, Fault> {
-        table::find(rows, Table::Objects, &self.key(Part::Promise, name.as_bytes()))
-    }
-
-    pub(super) fn size(&self, rows: &impl Read) -> Result<ObjectSize, Fault> {
-        Ok(table::find(rows, Table::Objects, &self.key(Part::Size, &[]))?.unwrap_or_default())
-    }
-
-    pub(super) fn names(&self, rows: &impl Read, part: Part) -> Result<Vec<String>, Fault> {
-        let mut names = Vec::new();
-        rows.scan(Table::Objects, self.range(part), &mut |key, _| {
-            names.push(self.name_in(key));
-            Ok(ControlFlow::Continue(()))
-        })?;
-        Ok(names)
-    }
-
-    /// Sets or removes a value of the state, or a promise. Only growth is refused.
-    pub(super) fn write(&self, apply: &mut Apply<'_>, part: Part, name: &str, value: Option<&[u8]>) -> Refusable<()> {
-        let (key, size_key) = (self.key(part, name.as_bytes()), self.key(Part::Size, &[]));
-        let weigh = |value: Option<&[u8]>| value.map_or((0, 0), |value| (1, (key.len() + value.len()) as u64));
-        let (old, new) = (weigh(apply.rows.get(Table::Objects, &key)?.as_deref()), weigh(value));
-        if old != new {
-            let ObjectSize { entries, bytes } = self.size(&apply.rows)?;
-            let mut size = ObjectSize { entries: entries + new.0, bytes: bytes + new.1 };
-            let mut total = counters(&apply.head).state_bytes + new.1;
-            apply.found.subtract(&mut size.entries, old.0, self);
-            apply.found.subtract(&mut size.bytes, old.1, self);
-            apply.found.subtract(&mut total, old.1, self);
-            let bounds = [
-                ("the values and promises of one object", size.entries, OBJECT_ENTRIES_MAX),
-                ("the bytes of one object", size.bytes, OBJECT_BYTES_MAX),
-                ("the bytes of all objects", total, OBJECTS_BYTES_MAX),
-            ];
-            if let Some((what, wanted, limit)) =
-                bounds.into_iter().find(|(_, wanted, limit)| wanted > limit && new > old)
-            {
-                // A call that waited would hold its object, and so keep out the calls that make room.
-                if crate::workflow::has_large_runs(apply) {
-                    return Ok(Err(Reject::Invalid { field: what.into(), why: format!("{wanted}; at most {limit}") }));
-                }
-                return Ok(Err(Reject::LimitReached { what: what.into(), limit }));
-            }
-            let service = crate::check::name_in(&self.0);
-            let delta = Delta::bytes(new.1.abs_diff(old.1));
-            if new.1 > old.1
-                && let Err(reject) = account::check(&apply.rows, &service, Growth::State(new.1 - old.1))?
-            {
-                return Ok(Err(reject));
-            }
-            account::add(apply, &service, if new.1 > old.1 { delta } else { -delta })?;
-            counters_mut(apply).state_bytes = total;
-            set(apply, &size_key, (size.entries > 0).then(|| size.encode_to_vec()).as_deref())?;
-        }
-        set(apply, &key, value).map(Ok)
-    }
-
-    pub(super) fn clear(&self, apply: &mut Apply<'_>, part: Part) -> Result<(), Fault> {
-        self.names(&apply.rows, part)?.iter().try_for_each(|name| self.write(apply, part, name, None).map(drop))
-    }
+pub(super) fn size(rows: &impl Read, object: Object<'_>) -> Result<ObjectSize, Fault> {
+    Ok(OBJECT_SIZES.get(rows, SizeKey { object: Part(object) })?.unwrap_or_default())
 }
 
-fn set(apply: &mut Apply<'_>, key: &[u8], value: Option<&[u8]>) -> Result<(), Fault> {
+pub(super) fn state_names(rows: &impl Read, object: Object<'_>) -> Result<Vec<String>, Fault> {
+    OBJECT_STATES.under(Part(object)).map(rows, |row| Ok(row.key()?.name.into()))
+}
+
+fn promise_names(rows: &impl Read, object: Object<'_>) -> Result<Vec<String>, Fault> {
+    OBJECT_PROMISES.under(Part(object)).map(rows, |row| Ok(row.key()?.name.into()))
+}
+
+/// Sets or removes a value of an object's state. Only growth is refused.
+pub(super) fn set_state(apply: &mut Apply<'_>, object: Object<'_>, name: &str, value: Option<&[u8]>) -> Refusable<()> {
+    set(apply, object, &OBJECT_STATES.at(StateKey { object: Part(object), name }), value)
+}
+
+/// Completes or removes a promise. Only growth is refused.
+pub(super) fn set_promise(
+    apply: &mut Apply<'_>,
+    object: Object<'_>,
+    name: &str,
+    outcome: Option<&CallOutcome>,
+) -> Refusable<()> {
+    set(apply, object, &OBJECT_PROMISES.at(PromiseKey { object: Part(object), name }), outcome)
+}
+
+/// Removes an object's state and its promises.
+pub(super) fn clear(apply: &mut Apply<'_>, object: Object<'_>) -> Result<(), Fault> {
+    clear_state(apply, object)?;
+    clear_promises(apply, object)
+}
+
+pub(super) fn clear_state(apply: &mut Apply<'_>, object: Object<'_>) -> Result<(), Fault> {
+    for name in state_names(&apply.rows, object)? {
+        let _ = set_state(apply, object, &name, None)?;
+    }
+    Ok(())
+}
+
+pub(super) fn clear_promises(apply: &mut Apply<'_>, object: Object<'_>) -> Result<(), Fault> {
+    for name in promise_names(&apply.rows, object)? {
+        let _ = set_promise(apply, object, &name, None)?;
+    }
+    Ok(())
+}
+
+fn set<V: Codec>(
+    apply: &mut Apply<'_>,
+    object: Object<'_>,
+    slot: &Slot<V>,
+    value: Option<&V::Borrowed>,
+) -> Refusable<()> {
+    let value = value.map(Encoded::new);
+    let weigh = |value_len: Option<usize>| match value_len {
+        Some(len) => ObjectSize { entries: 1, bytes: (slot.key_bytes().len() + len) as u64 },
+        None => ObjectSize::default(),
+    };
+    let old = weigh(slot.value_len(&apply.rows)?);
+    let new = weigh(value.as_ref().map(Encoded::len));
+    if old != new
+        && let Err(reject) = resize(apply, object, old, new)?
+    {
+        return Ok(Err(reject));
+    }
     match value {
-        Some(value) => apply.rows.put(Table::Objects, key, value),
-        None => apply.rows.remove(Table::Objects, key).map(drop),
+        Some(value) => slot.put_encoded(&mut apply.rows, &value)?,
+        None => drop(slot.remove(&mut apply.rows)?),
     }
+    Ok(Ok(()))
+}
+
+/// Counts the change of one row from the size `old` to `new`, unless that grows beyond a bound.
+fn resize(apply: &mut Apply<'_>, object: Object<'_>, old: ObjectSize, new: ObjectSize) -> Refusable<()> {
+    let before = size(&apply.rows, object)?;
+    let mut after = ObjectSize { entries: before.entries + new.entries, bytes: before.bytes + new.bytes };
+    let mut total = counters(&apply.head).state_bytes + new.bytes;
+    apply.found.subtract(&mut after.entries, old.entries, object);
+    apply.found.subtract(&mut after.bytes, old.bytes, object);
+    apply.found.subtract(&mut total, old.bytes, object);
+
+    let grows = new.bytes > old.bytes;
+    let bounds = [
+        ("the values and promises of one object", after.entries, OBJECT_ENTRIES_MAX),
+        ("the bytes of one object", after.bytes, OBJECT_BYTES_MAX),
+        ("the bytes of all objects", total, OBJECTS_BYTES_MAX),
+    ];
+    if grows && let Some((what, wanted, limit)) = bounds.into_iter().find(|(_, wanted, limit)| wanted > limit) {
+        // A call that waited would hold its object, and so keep out the calls that make room.
+        if crate::workflow::has_large_runs(apply) {
+            return Ok(Err(Reject::Invalid { field: what.into(), why: format!("{wanted}; at most {limit}") }));
+        }
+        return Ok(Err(Reject::LimitReached { what: what.into(), limit }));
+    }
+    let bytes = new.bytes.abs_diff(old.bytes);
+    if grows && let Err(reject) = account::check(&apply.rows, object.service, Growth::State(bytes))? {
+        return Ok(Err(reject));
+    }
+
+    account::add(apply, object.service, if grows { Delta::bytes(bytes) } else { -Delta::bytes(bytes) })?;
+    counters_mut(apply).state_bytes = total;
+    let row = if after.entries > 0 { Some(&after) } else { None };
+    OBJECT_SIZES.at(SizeKey { object: Part(object) }).set(&mut apply.rows, row).map(Ok)
 }
 
 /// An object's state from a name on: `most` bytes of it or one value, and the name with which the rest begins.
@@ -147,15 +142,18 @@ pub fn state_page(
     from: &str,
     most: usize,
 ) -> Result<(Vec<State>, Option<String>), Fault> {
-    let (object, mut page, mut bytes, mut next) = (Object::named(service, key), Vec::new(), 0, None);
-    let range = (Bound::Included(object.key(Part::State, from.as_bytes())), object.range(Part::State).1);
-    rows.scan(Table::Objects, range, &mut |key, value| {
-        bytes += key.len() + value.len();
+    let object = Part(Object { service, key });
+    let mut page = Vec::new();
+    let mut bytes = 0;
+    let mut next = None;
+    OBJECT_STATES.under(object).from(StateKey { object, name: from }).scan(rows, |row| {
+        let name = row.key()?.name.into();
+        bytes += row.key_bytes().len() + row.value_bytes().len();
         if bytes > most && !page.is_empty() {
-            next = Some(object.name_in(key));
+            next = Some(name);
             return Ok(ControlFlow::Break(()));
         }
-        page.push(State { name: object.name_in(key), value: Some(Bytes::copy_from_slice(value)), is_repeat: false });
+        page.push(State { name, value: Some(row.value()?.into()), is_repeat: false });
         Ok(ControlFlow::Continue(()))
     })?;
     Ok((page, next))
@@ -163,13 +161,12 @@ pub fn state_page(
 
 /// Reads a page of an object's state, and up to `RUNS_PAGE_MAX` each of its queued runs and promises.
 pub fn get_object(rows: &impl Read, GetObject { service, key, from }: &GetObject) -> Result<GetObjectReply, Fault> {
-    let (object, (state, next)) =
-        (Object::named(service, key), state_page(rows, (service, key), from, RUN_PAGE_BYTES)?);
-    let queued = first_rows(rows, Table::Objects, object.range(Part::Queue), COUNTED_MAX)?;
-    let id = |(_, run): &(_, Vec<u8>)| String::from_utf8_lossy(&run[service.len() + 1..]).into_owned();
-    let mut promises = object.names(rows, Part::Promise)?;
+    let object = Object { service, key };
+    let (state, next) = state_page(rows, (service, key), from, RUN_PAGE_BYTES)?;
+    let queued = OBJECT_QUEUES.under(Part(object)).take(rows, COUNTED_MAX)?;
+    let queue = queued.iter().take(RUNS_PAGE_MAX).map(|row| row.value.id().into()).collect();
+    let mut promises = promise_names(rows, object)?;
     promises.truncate(RUNS_PAGE_MAX);
-    let queue = queued.iter().take(RUNS_PAGE_MAX).map(id).collect();
     Ok(GetObjectReply { state, next, queue, queued: queued.len() as u64, promises })
 }
 
@@ -179,18 +176,29 @@ pub fn each_object(
     service: &str,
     mut visit: impl FnMut(&str, &str, ObjectSize),
 ) -> Result<(), Fault> {
-    let range = if service.is_empty() { table::ALL } else { prefix_range(&[service.as_bytes(), &[0]].concat()) };
-    let mut last = Vec::new();
-    rows.scan(Table::Objects, range, &mut |key, value| {
-        if let [service, key, part] = key.splitn(3, |byte| *byte == 0).collect::<Vec<_>>()[..]
-            && last != [service, key].join(&0)
-        {
-            last = [service, key].join(&0);
-            // An object's size is its first row, if it has one.
-            let value = if part == [Part::Size as u8] { value } else { &[] };
-            let size = ObjectSize::decode(value).map_err(|error| Fault::because("decode an object's size", error))?;
-            visit(&String::from_utf8_lossy(service), &String::from_utf8_lossy(key), size);
+    each_with_rows(rows, service, |object| {
+        visit(object.service, object.key, size(rows, object)?);
+        Ok(())
+    })
+}
+
+/// Visits each object that has a row of any kind; of all services if `service` is empty.
+pub(super) fn each_with_rows(
+    rows: &impl Read,
+    service: &str,
+    mut visit: impl FnMut(Object<'_>) -> Result<(), Fault>,
+) -> Result<(), Fault> {
+    let range = if service.is_empty() { OBJECT_ROWS.all() } else { OBJECT_ROWS.under(service) };
+    // No service has an empty name, so the first row differs from these.
+    let mut last_service = String::new();
+    let mut last_key = String::new();
+    range.for_each(rows, |row| {
+        let ObjectRowKey { service, key, .. } = row.key()?;
+        if service == last_service && key == last_key {
+            return Ok(());
         }
-        Ok(ControlFlow::Continue(()))
+        service.clone_into(&mut last_service);
+        key.clone_into(&mut last_key);
+        visit(Object { service, key })
     })
 }

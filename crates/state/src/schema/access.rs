@@ -1,0 +1,36 @@
+//! The rows of users, credentials, namespaces and their quotas, and the audit log.
+
+use cairn_model::ids::NodeId;
+use cairn_model::proto::v1::{Account, AuditRecord, BlobReservation, Namespace, RoleRow, TokenRow, Usage, UserRow};
+use cairn_model::table::Table;
+
+use crate::table::{Plain, Proto, TableOf, key};
+
+/// Users by name.
+pub(crate) const USERS: TableOf<&str, Proto<UserRow>> = TableOf::new(Table::Users);
+/// Roles by name.
+pub(crate) const ROLES: TableOf<&str, Proto<RoleRow>> = TableOf::new(Table::Roles);
+/// Join tokens and the tokens of roles, by id.
+pub(crate) const TOKENS: TableOf<u64, Proto<TokenRow>> = TableOf::new(Table::Tokens);
+/// For a worker whose credential was revoked, the id of the join token behind that credential.
+pub(crate) const REVOKED: TableOf<NodeId, Plain<u64>> = TableOf::new(Table::Revoked);
+/// Audit records by number.
+pub(crate) const AUDIT: TableOf<u64, Proto<AuditRecord>> = TableOf::new(Table::Audit);
+/// Namespaces by name. `default` exists even without a row.
+pub const NAMESPACE_ROWS: TableOf<&str, Proto<Namespace>> = TableOf::new(Table::Namespaces);
+/// For each namespace, what its live tasks without a job reserve.
+pub(crate) const TASK_USAGE: TableOf<&str, Proto<Usage>> = TableOf::new(Table::TaskUsage);
+/// The runs and stored bytes of each namespace.
+pub(crate) const NAMESPACE_ACCOUNTS: Accounts = TableOf::tagged(Table::Accounts, b'n');
+/// The runs and stored bytes of each workflow or durable service.
+pub(crate) const WORKFLOW_ACCOUNTS: Accounts = TableOf::tagged(Table::Accounts, b'w');
+/// The uploads that count against a namespace's quota.
+pub(crate) const BLOB_RESERVATIONS: TableOf<BlobKey, Proto<BlobReservation>> = TableOf::new(Table::BlobReservations);
+
+/// Accounts by name.
+pub(crate) type Accounts = TableOf<&'static str, Proto<Account>>;
+
+key! {
+    /// A blob that a namespace uploads.
+    struct BlobKey<'a> { namespace: &'a str, hash: &'a str }
+}
