@@ -33,7 +33,9 @@ pub(crate) fn apply(apply: &mut Apply<'_>, request: &AssignTasks) -> Result<u64,
     }
     let groups = request.assignments.chunk_by(|one, other| one.group > 0 && one.group == other.group);
     let assigned = groups.map(|group| assign(apply, group)).sum::<Result<_, _>>()?;
-    request.claims.iter().try_for_each(|group| claim(apply, &group.claims))?;
+    for group in &request.claims {
+        claim(apply, &group.claims)?;
+    }
     Ok(assigned)
 }
 
@@ -70,7 +72,8 @@ fn ready(apply: &Apply<'_>, id: u64) -> Result<Option<Task>, Fault> {
 
 /// Assigns all tasks of a group, or none. Returns how many.
 fn assign(apply: &mut Apply<'_>, group: &[Assignment]) -> Result<u64, Fault> {
-    let (mut scratch, mut checked) = (Scratch::default(), Vec::<(Task, NodeId)>::new());
+    let mut scratch = Scratch::default();
+    let mut checked = Vec::<(Task, NodeId)>::new();
     for assignment in group {
         let as_assumed = |task: &Task| {
             (task.failures, task.losses) == (assignment.failures, assignment.losses)
@@ -118,7 +121,9 @@ fn claim(apply: &mut Apply<'_>, group: &[Claim]) -> Result<(), Fault> {
         room::add_hold(&mut row, &task, cause(claim));
         worker::write(apply, &row)?;
         task::write(apply, &Task { claimed_on: claim.worker, ..task })?;
-        claim.victims.iter().try_for_each(|victim| preempt(apply, TaskId(victim.task), claim))?;
+        for victim in &claim.victims {
+            preempt(apply, TaskId(victim.task), claim)?;
+        }
     }
     Ok(())
 }
@@ -145,7 +150,9 @@ fn is_possible(apply: &Apply<'_>, scratch: &mut Scratch, claim: &Claim) -> Resul
             && scheduling::is_preemptible(&other)
             && scheduling::priority(&other) < scheduling::priority(&task);
         victims += usize::from(is_victim);
-        if if task::is_ending(&other) { is_new } else { is_victim } {
+        // A task that is ending anyway frees its room once, for the first claim on this worker.
+        let frees_room = if task::is_ending(&other) { is_new } else { is_victim };
+        if frees_room {
             room::subtract(row, &Share::of(&other));
         }
     }
@@ -169,6 +176,7 @@ fn preempt(apply: &mut Apply<'_>, id: TaskId, claim: &Claim) -> Result<(), Fault
     let claimant = claimant.map_or_else(|| format!("task {}", claim.task), |it| task::name(&it).into());
     let title = event::worker_title(apply, NodeId(claim.worker))?;
     let text = format!("{name} on worker {title} is stopped for {claimant}, whose priority is higher");
-    let (kind, job) = ("preempted".into(), victim.job);
+    let kind = "preempted".into();
+    let job = victim.job;
     event::note(apply, Event { kind, job, task: id.0, worker: claim.worker, text, ..Event::default() })
 }

@@ -245,7 +245,8 @@ impl<R: Read> Reader<R> {
         let mut lead = [0; FRAME_BYTES as usize];
         self.fill(&mut lead)?;
         let word = |at: usize| u32::from_le_bytes([lead[at], lead[at + 1], lead[at + 2], lead[at + 3]]);
-        let (length, expected) = (word(0) as usize, word(4));
+        let length = word(0) as usize;
+        let expected = word(4);
         if length > MESSAGE_BYTES_MAX {
             return Err(invalid(format!(
                 "frame {number} is damaged: it has {length} bytes, at most {MESSAGE_BYTES_MAX}"

@@ -75,7 +75,9 @@ pub(crate) fn execute(apply: &mut Apply<'_>, encoded: &Bytes, meter: Option<&dyn
     let read_before = apply.budget.read();
     let reply = execute_decoded(apply, &command);
     meter::note_work(encoded.len() as u64 + apply.budget.read().saturating_sub(read_before));
-    meter.into_iter().zip(began).for_each(|(meter, began)| meter.end(began, &command, encoded.len()));
+    if let Some((meter, began)) = meter.zip(began) {
+        meter.end(began, &command, encoded.len());
+    }
     reply
 }
 

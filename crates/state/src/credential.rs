@@ -34,18 +34,23 @@ use crate::schema::{REVOKED, TOKENS};
 use crate::table::View;
 use crate::{actor, calendar, member, task};
 
+/// The key that signs credentials. A new or restored state has none until the leader has drawn one.
+fn signing_key(head: &Head) -> Option<hmac::Key> {
+    if head.credential_key.is_empty() { None } else { Some(hmac::Key::new(hmac::HMAC_SHA256, &head.credential_key)) }
+}
+
 /// Signs a text; `None` while the state has no key.
 fn sign(head: &Head, text: String) -> Option<String> {
-    let key = Some(&head.credential_key).filter(|key| !key.is_empty())?;
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes());
+    let tag = hmac::sign(&signing_key(head)?, text.as_bytes());
     Some(format!("{text}.{}", BASE64.encode(tag)))
 }
 
 /// The text of a token.
 pub fn of_token(head: &Head, row: &TokenRow) -> Option<String> {
-    match row.role.is_empty() {
-        true => sign(head, format!("{JOIN_TOKEN_PREFIX}{}", row.id)),
-        false => sign(head, format!("{CREDENTIAL_PREFIX}role-{}", row.id)),
+    if row.role.is_empty() {
+        sign(head, format!("{JOIN_TOKEN_PREFIX}{}", row.id))
+    } else {
+        sign(head, format!("{CREDENTIAL_PREFIX}role-{}", row.id))
     }
 }
 
@@ -62,14 +67,16 @@ pub fn of_worker(head: &Head, Member { id, credential, is_certified, .. }: &Memb
 
 /// The secret from which each server derives the workers' CA; `None` while the state has no key.
 pub fn authority_seed(head: &Head) -> Option<[u8; 32]> {
-    let key = Some(&head.credential_key).filter(|key| !key.is_empty())?;
-    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"authority of workers").as_ref().try_into().ok()
+    hmac::sign(&signing_key(head)?, b"authority of workers").as_ref().try_into().ok()
 }
 
 /// Gives a task with a role, which is to be started, its token and the servers' addresses.
 pub fn supply(head: &Head, rows: &View, task: &mut Task) -> Result<(), Fault> {
     let is_client = task.options.as_ref().is_some_and(|options| options.is_client());
-    let Some(attempt) = task::current(task).filter(|_| is_client) else { return Ok(()) };
+    if !is_client {
+        return Ok(());
+    }
+    let Some(attempt) = task::current(task) else { return Ok(()) };
     if !role_of(task).is_empty() {
         let text = format!("{CREDENTIAL_PREFIX}attempt-{}-{}", task.id, attempt.token);
         task.credential = sign(head, text).unwrap_or_default();
@@ -80,9 +87,8 @@ pub fn supply(head: &Head, rows: &View, task: &mut Task) -> Result<(), Fault> {
 
 /// The signed part of a credential, if its signature is right.
 pub fn verify<'a>(head: &Head, credential: &'a str) -> Option<&'a str> {
-    let (text, tag) = credential.split_once('.').filter(|_| !head.credential_key.is_empty())?;
-    let key = hmac::Key::new(hmac::HMAC_SHA256, &head.credential_key);
-    hmac::verify(&key, text.as_bytes(), &BASE64.decode(tag).ok()?).ok()?;
+    let (text, tag) = credential.split_once('.')?;
+    hmac::verify(&signing_key(head)?, text.as_bytes(), &BASE64.decode(tag).ok()?).ok()?;
     text.strip_prefix(CREDENTIAL_PREFIX)
 }
 
@@ -195,8 +201,9 @@ fn remove_where(apply: &mut Apply<'_>, is_meant: impl Fn(&TokenRow) -> bool) -> 
 
 pub(crate) fn create(apply: &mut Apply<'_>, create: &CreateToken) -> Result<Result<TokenRow, Reject>, Fault> {
     let CreateToken { name, role, ttl_ms, certifies } = create.clone();
-    let Some(now) = calendar::now(&apply.head).filter(|_| !apply.head.credential_key.is_empty()) else {
-        return Ok(Err(Reject::Conflict("the cluster cannot sign tokens yet; try again in a moment".into())));
+    let now = match calendar::now(&apply.head) {
+        Some(now) if !apply.head.credential_key.is_empty() => now,
+        _ => return Ok(Err(Reject::Conflict("the cluster cannot sign tokens yet; try again in a moment".into()))),
     };
     if !role.is_empty() && !apply.auth.has_role(&role) {
         return Ok(Err(Reject::NotFound(format!("role {role:?}"))));

@@ -185,7 +185,8 @@ impl Copy {
     fn rows(&mut self, view: &View, step_bytes: usize) -> Result<(), Fault> {
         let Some((number, after)) = self.next.take() else { return Ok(()) };
         let table = TABLES[number];
-        let (mut bytes, mut last) = (0, None);
+        let mut bytes = 0;
+        let mut last = None;
         let mut txn = self.db.begin_write().context(what)?;
         {
             let mut rows = Rows::new(&txn, self.digest);

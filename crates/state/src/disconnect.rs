@@ -55,7 +55,9 @@ pub(crate) fn lose_due(apply: &mut Apply<'_>, worker: NodeId) -> Result<u64, Fau
 pub(crate) fn on_registered(apply: &mut Apply<'_>, worker: NodeId) -> Result<(), Fault> {
     for id in task::ids_of_worker(&apply.rows, worker)? {
         if let Some(mut task) = task::find(&apply.rows, id)?.filter(task::is_disconnected) {
-            task.attempts.last_mut().into_iter().for_each(|attempt| attempt.lost_from_ms = 0);
+            if let Some(attempt) = task.attempts.last_mut() {
+                attempt.lost_from_ms = 0;
+            }
             task::write(apply, &task)?;
         }
     }
@@ -70,7 +72,9 @@ pub(crate) fn on_restored(head: &Head, rows: &mut Rows<'_>) -> Result<(), Fault>
                 continue;
             };
             let from_ms = lost_from_ms(head, KEPT_LEASE + task::disconnect(&task));
-            task.attempts.last_mut().into_iter().for_each(|attempt| attempt.lost_from_ms = from_ms);
+            if let Some(attempt) = task.attempts.last_mut() {
+                attempt.lost_from_ms = from_ms;
+            }
             TASKS.put(rows, id, &task)?;
         }
     }

@@ -151,7 +151,9 @@ impl Inner {
     fn tell(&mut self, worker: Option<NodeId>, task: Option<TaskId>) {
         let (first, last) = worker.map_or((NodeId(0), NodeId(u64::MAX)), |id| (id, id));
         for (_, inbox) in self.inboxes.range_mut((first, 0)..=(last, u64::MAX)) {
-            task.iter().for_each(|task| inbox.add(*task, self.newest));
+            if let Some(task) = task {
+                inbox.add(task, self.newest);
+            }
             self.to_wake.push(inbox.changed.clone());
         }
     }
@@ -168,8 +170,12 @@ impl Feed {
         inner.rows.clear();
         inner.complete_after = index;
         inner.newest = index;
-        members.iter().for_each(|member| inner.roster.add(member));
-        inner.inboxes.values_mut().for_each(|inbox| inbox.everything = Some(index));
+        for member in members {
+            inner.roster.add(member);
+        }
+        for inbox in inner.inboxes.values_mut() {
+            inbox.everything = Some(index);
+        }
         inner.tell(None, None);
     }
 
@@ -178,14 +184,17 @@ impl Feed {
         if changes.is_empty() {
             return;
         }
-        let (index, inner) = (Index(head.applied_index), &mut *self.lock());
+        let index = Index(head.applied_index);
+        let inner = &mut *self.lock();
         inner.newest = index;
         inner.wakes_scheduler |= head.tasks_pending > 0;
         for change in changes {
             match change {
                 Change::Task(id, worker) => {
                     inner.rows.push_back((index, Row::Task(id)));
-                    worker.into_iter().for_each(|worker| inner.tell(Some(worker), Some(id)));
+                    if let Some(worker) = worker {
+                        inner.tell(Some(worker), Some(id));
+                    }
                 }
                 Change::Worker(id) => inner.rows.push_back((index, Row::Worker(id))),
                 Change::Member(member) => {
@@ -193,7 +202,8 @@ impl Feed {
                     inner.rows.push_back((index, Row::Worker(id)));
                     inner.roster.add(&member);
                     // Every worker is told where the servers are.
-                    inner.tell(Some(id).filter(|id| !inner.roster.servers.contains(id)), None);
+                    let worker = if inner.roster.servers.contains(&id) { None } else { Some(id) };
+                    inner.tell(worker, None);
                 }
                 Change::Orders(id) => inner.tell(Some(id), None),
                 Change::Volume => {}
@@ -222,7 +232,8 @@ impl Feed {
 
     /// Follows the changes that concern one worker.
     pub fn subscribe(self: &Arc<Self>, worker: NodeId) -> Subscription {
-        let (inner, changed) = (&mut *self.lock(), Arc::new(Notify::new()));
+        let inner = &mut *self.lock();
+        let changed = Arc::new(Notify::new());
         inner.subscribed += 1;
         let key = (worker, inner.subscribed);
         // A batch may be between its publication and its commit.

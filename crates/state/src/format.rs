@@ -83,25 +83,38 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
 pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
     use v1::change_access::Change::{CreateNamespace, CreateToken, UpdateNamespace};
     use v1::command::Kind;
+    if apply.has(CONTAINMENT) {
+        return;
+    }
     let of_options = |options: &mut v1::TaskOptions| {
         (options.disconnect_ms, options.volumes_of) = Default::default();
         (options.network, options.project) = Default::default();
-        options.health.iter_mut().for_each(|check| check.retries = 0);
-        options.package.iter_mut().flat_map(|package| &mut package.mounts).for_each(|mount| mount.is_read_only = None);
+        if let Some(check) = &mut options.health {
+            check.retries = 0;
+        }
+        for mount in options.package.iter_mut().flat_map(|package| &mut package.mounts) {
+            mount.is_read_only = None;
+        }
         for it in options.package.iter_mut().flat_map(|package| &mut package.image) {
             (it.without_init, it.stop_signal, it.is_read_only, it.tmpfs, it.drop_capabilities) = Default::default();
         }
-        options.templates.iter_mut().for_each(|template| (template.owner, template.mode) = Default::default());
+        for template in &mut options.templates {
+            (template.owner, template.mode) = Default::default();
+        }
     };
-    match command.kind.as_mut().filter(|_| !apply.has(CONTAINMENT)) {
+    match &mut command.kind {
         Some(Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
         Some(Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {
             spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);
             spec.images.clear();
             spec.folder.clear();
             let guests = spec.steps.iter_mut().flat_map(|step| &mut step.options).flat_map(|it| &mut it.guest);
-            guests.flat_map(|guest| &mut guest.imported).for_each(|manifest| manifest.owner.clear());
-            spec.service.iter_mut().flat_map(|it| &mut it.update).for_each(|update| update.before_timeout_ms = 0);
+            for manifest in guests.flat_map(|guest| &mut guest.imported) {
+                manifest.owner.clear();
+            }
+            for update in spec.service.iter_mut().flat_map(|it| &mut it.update) {
+                update.before_timeout_ms = 0;
+            }
         }
         Some(Kind::ChangeNetwork(v1::ChangeNetwork { change: Some(v1::change_network::Change::Create(spec)) })) => {
             spec.is_for_containers = false
@@ -116,7 +129,9 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
             change: Some(v1::change_deployment::Change::Put(put)),
         })) => {
             put.force = true;
-            put.deployment.iter_mut().for_each(|it| it.headers.clear());
+            if let Some(it) = &mut put.deployment {
+                it.headers.clear();
+            }
         }
         Some(Kind::RecordRuns(request)) => {
             for record in &mut request.records {

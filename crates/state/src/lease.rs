@@ -53,9 +53,10 @@ fn over(row: &LeaseRow, head: &v1::Head) -> ClusterTime {
     let grace = LEASE_GRACE.min(Duration::from_secs(row.ttl_s));
     let end = if row.reserved_term == head.applied_term { row.end_ms } else { row.end_ms.max(row.reserved_ms) };
     // Repeated elections must not keep an abandoned lease for ever.
-    let grace_from = match head.format >= format::LEASE_RESERVES {
-        true => head.term_began_ms.min(end).max(head.grace_floor_ms),
-        false => head.term_began_ms,
+    let grace_from = if head.format >= format::LEASE_RESERVES {
+        head.term_began_ms.min(end).max(head.grace_floor_ms)
+    } else {
+        head.term_began_ms
     };
     ClusterTime(end).max(ClusterTime(grace_from) + grace)
 }
@@ -115,7 +116,9 @@ pub(crate) fn renew(apply: &mut Apply<'_>, lease: LeaseId) -> Result<(), Fault> 
 pub(crate) fn keep_alive(apply: &mut Apply<'_>, keep: &LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse, Fault> {
     let lease = LeaseId(keep.id);
     let mut row = find(&apply.rows, lease)?;
-    if let Some(row) = row.as_mut().filter(|_| apply.has(format::LEASE_RESERVES)) {
+    if apply.has(format::LEASE_RESERVES)
+        && let Some(row) = row.as_mut()
+    {
         let ttl = Duration::from_secs(row.ttl_s);
         // Clients renew after a third of the TTL, so two of three renewals of a short lease fit.
         let most = if apply.has(format::DISCONNECT) { LEASE_RESERVE_SHORT } else { LEASE_RESERVE_MAX };

@@ -184,7 +184,9 @@ impl State {
         let store = Store::new(layers, &head, index?, &feed)?;
         feed.reset(durable, &member::all(store.view())?);
         let current = Arc::new(Mutex::new(store.clone()));
-        let (since_durable, notes, entry_reads) = (0, Notes::default(), READ_BYTES_MAX);
+        let since_durable = 0;
+        let notes = Notes::default();
+        let entry_reads = READ_BYTES_MAX;
         let digests = Arc::<Digests>::default();
         digests.extend([(durable, head_digest(&head))]);
         Ok(Self {
@@ -435,8 +437,10 @@ impl State {
         if entries.iter().map(commands_in).sum::<usize>() > BUFFERED_COMMANDS_MAX {
             rows.spill()?;
         }
-        let (index, auth) = (self.store.view().index.clone(), self.store.view().auth().clone());
-        let (head, newest) = (self.head.clone(), self.newest);
+        let index = self.store.view().index.clone();
+        let auth = self.store.view().auth().clone();
+        let head = self.head.clone();
+        let newest = self.newest;
         let budget = Budget::of(self.entry_reads);
         let (changes, new_events) = Default::default();
         let executors = &*self.executors;
@@ -488,7 +492,10 @@ impl State {
         let buffered = rows.layers();
         drop(rows);
         self.feed.publish(&head, changes);
-        let layers = buffered.map_or_else(|| self.store.commit(txn, &head, checkpoint), Ok)?;
+        let layers = match buffered {
+            Some(layers) => layers,
+            None => self.store.commit(txn, &head, checkpoint)?,
+        };
         self.head = head;
         self.publish(layers, auth);
         noted.add(changed);
@@ -568,9 +575,10 @@ fn commands_in(entry: &Entry) -> usize {
 
 /// The digest of the state with this head. It excludes the signing keys, which backups omit.
 pub fn head_digest(head: &v1::Head) -> u64 {
-    match head.auth_key.is_empty() && head.credential_key.is_empty() {
-        true => xxh3_64(&head.encode_to_vec()),
-        false => xxh3_64(&without_keys(head.clone()).encode_to_vec()),
+    if head.auth_key.is_empty() && head.credential_key.is_empty() {
+        xxh3_64(&head.encode_to_vec())
+    } else {
+        xxh3_64(&without_keys(head.clone()).encode_to_vec())
     }
 }
 

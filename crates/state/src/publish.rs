@@ -185,7 +185,9 @@ pub(crate) fn best<'a>(head: &Head, job: &Job, tasks: impl Iterator<Item = &'a T
 fn keys(spec: &JobSpec, place: u32, address: Option<&Address>, has_others: bool) -> Vec<(Bytes, Option<Bytes>)> {
     let kinds = kinds(spec);
     let mut keys: Vec<_> = kinds.iter().map(|kind| of_place(&spec.name, place, kind, address)).collect();
-    if let Some(service) = spec.service.as_ref().filter(|_| kinds.contains(&TRAEFIK)) {
+    if kinds.contains(&TRAEFIK)
+        && let Some(service) = spec.service.as_ref()
+    {
         keys.extend(router(&spec.name, service, address.is_some() || has_others));
     }
     keys
@@ -209,7 +211,9 @@ pub(crate) fn remove(apply: &mut Apply<'_>, spec: &JobSpec, after: &JobSpec, pla
     let kept = kinds(after);
     let kinds: Vec<_> = kinds(spec).into_iter().filter(|kind| !kept.contains(kind)).collect();
     let mut keys: Vec<_> = kinds.iter().map(|kind| of_place(&spec.name, place, kind, None)).collect();
-    if let Some(service) = spec.service.as_ref().filter(|_| kinds.contains(&TRAEFIK)) {
+    if kinds.contains(&TRAEFIK)
+        && let Some(service) = spec.service.as_ref()
+    {
         keys.extend(router(&spec.name, service, false));
     }
     kv::set_keys(apply, &keys)

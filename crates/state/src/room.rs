@@ -220,7 +220,9 @@ pub(crate) fn hold(apply: &mut Apply<'_>, id: NodeId, new: &Task, old: Option<&T
     let Some(mut row) = worker::find(&apply.rows, id)?.filter(is_usable) else { return Ok(false) };
     let neighbour = old.filter(|old| task::current(old).is_some_and(|attempt| attempt.worker == id.0));
     let mut afterwards = row.clone();
-    neighbour.iter().for_each(|old| subtract(&mut afterwards, &Share::of(old)));
+    if let Some(old) = neighbour {
+        subtract(&mut afterwards, &Share::of(old));
+    }
     if !has_room(&afterwards, new) {
         return Ok(false);
     }

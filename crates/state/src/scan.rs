@@ -32,7 +32,9 @@ pub(crate) fn scan(disk: &dyn Disk, rows: &Layers, compacted: u64) -> Result<Sca
         disk.read_during(&mut || next = chunks.read(), &mut || {
             // Neighbours share their path in the index. The sort is stable, so a key's versions keep their order.
             chunk.sort_by(|one, other| one.key.cmp(&other.key));
-            chunk.iter().for_each(|stored| index.add_stored(stored));
+            for stored in &chunk {
+                index.add_stored(stored);
+            }
         });
         chunk = next?;
     }

@@ -17,7 +17,7 @@ pub fn counted(task: &Task) -> &[Counted] {
 
 /// The group that a task waits for. One that has had an attempt is placed alone.
 pub fn group(task: &Task) -> Option<&Group> {
-    of(task).group.as_ref().filter(|_| task.attempts.is_empty())
+    if task.attempts.is_empty() { of(task).group.as_ref() } else { None }
 }
 
 /// Whether a task may be stopped for another. Those that cannot start again elsewhere, or at all, may not.
@@ -34,7 +34,10 @@ pub fn held_on(task: &Task) -> u64 {
 
 /// The worker that a pending task goes to if it can; 0 if there is none.
 pub fn expected_on(task: &Task) -> u64 {
-    Some(held_on(task)).filter(|id| *id > 0).or(task.instance.as_ref().map(|it| it.follows_on)).unwrap_or(0)
+    match held_on(task) {
+        0 => task.instance.as_ref().map_or(0, |it| it.follows_on),
+        worker => worker,
+    }
 }
 
 /// An affinity, and where its job's tasks are.
@@ -57,8 +60,11 @@ impl<'a> Near<'a> {
     ) -> Self {
         let counted = located.filter(|(_, is_assigned)| *is_assigned || rule.is_anti);
         let workers: BTreeSet<u64> = counted.map(|(worker, _)| worker).collect();
-        let values = workers.iter().filter(|_| !rule.by.is_empty()).filter_map(|id| label(worker(*id)?, &rule.by));
-        let values = values.collect::<BTreeSet<_>>().into_iter().map(String::from).collect();
+        let mut values = BTreeSet::new();
+        if !rule.by.is_empty() {
+            values.extend(workers.iter().filter_map(|id| label(worker(*id)?, &rule.by)));
+        }
+        let values = values.into_iter().map(String::from).collect();
         Self { rule, workers, values }
     }
 

@@ -40,7 +40,9 @@ pub(crate) enum Begin {
 
 /// Looks up a request in the reply cache, and marks the session as active.
 pub(crate) fn begin(apply: &mut Apply<'_>, header: &v1::SessionHeader, user: &str) -> Result<Begin, Fault> {
-    let (session, seq, acknowledged) = (SessionId(header.session), Seq(header.seq), Seq(header.acknowledged));
+    let session = SessionId(header.session);
+    let seq = Seq(header.seq);
+    let acknowledged = Seq(header.acknowledged);
     // A user must not see another user's cached replies.
     let Some(mut row) = SESSIONS.get(&apply.rows, session)?.filter(|row| row.user == user) else {
         sometimes!("a request came under a session that is gone");
@@ -91,7 +93,8 @@ pub(crate) fn begin(apply: &mut Apply<'_>, header: &v1::SessionHeader, user: &st
 /// Caches the reply to a request that [`begin`] found fresh. If the reply does not fit, only a marker that the request
 /// was applied is cached. A reject is always cached: shortened if need be, it says that the request was not applied.
 pub(crate) fn finish(apply: &mut Apply<'_>, header: &v1::SessionHeader, reply: &v1::Reply) -> Result<Bytes, Fault> {
-    let (session, seq) = (SessionId(header.session), Seq(header.seq));
+    let session = SessionId(header.session);
+    let seq = Seq(header.seq);
     let answer = Bytes::from(reply.encode_to_vec());
     // A request may have closed its own session.
     let Some(mut row) = SESSIONS.get(&apply.rows, session)? else { return Ok(answer) };

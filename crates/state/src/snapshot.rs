@@ -36,7 +36,8 @@ pub fn export(
     let mut bytes = 0;
     for (number, table) in TABLES.into_iter().enumerate() {
         view.scan(table, (Bound::Unbounded, Bound::Unbounded), &mut |key, value| {
-            let (key, value) = (key.to_vec(), value.to_vec());
+            let key = key.to_vec();
+            let value = value.to_vec();
             bytes += key.len() + value.len();
             part.rows.push(v1::SnapshotRow { table: number as u32, key: key.into(), value: value.into() });
             if bytes >= chunk_bytes {
@@ -70,8 +71,11 @@ pub fn room_for(disk: &dyn Disk, bytes: u64, floor: u64) -> Result<Result<(), St
     if free >= bytes.saturating_add(floor) {
         return Ok(Ok(()));
     }
-    let (place, mib) = (disk.describe(), |bytes: u64| bytes >> 20);
-    let (free, bytes, floor) = (mib(free), mib(bytes), mib(floor));
+    let place = disk.describe();
+    let mib = |bytes: u64| bytes >> 20;
+    let free = mib(free);
+    let bytes = mib(bytes);
+    let floor = mib(floor);
     Ok(Err(format!(
         "{place} has {free} MiB left, and a copy of the state takes {bytes} MiB, with {floor} MiB to remain"
     )))

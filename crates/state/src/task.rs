@@ -169,7 +169,9 @@ pub fn each_pending(rows: &impl Read, mut visit: impl FnMut(Task) -> Result<(), 
 pub fn placeable(rows: &impl Read, now: ClusterTime) -> Result<Vec<Task>, Fault> {
     let mut tasks = Vec::new();
     each_pending(rows, |mut task| {
-        task.spec.iter_mut().for_each(|spec| (spec.command, spec.env) = Default::default());
+        if let Some(spec) = &mut task.spec {
+            (spec.command, spec.env) = Default::default();
+        }
         volume::attach(rows, &mut task)?;
         if ClusterTime(task.not_before_ms) <= now && !is_held_back(rows, &task)? {
             tasks.push(task);
@@ -204,7 +206,9 @@ pub fn for_worker(rows: &impl Read, worker: NodeId, id: TaskId) -> Result<Option
         task.input = INPUTS.get(rows, TaskId(task.id))?.unwrap_or_default().into();
     }
     let units = scheduling::variables(&task);
-    task.spec.iter_mut().for_each(|spec| spec.env.extend_from_slice(&units));
+    if let Some(spec) = &mut task.spec {
+        spec.env.extend_from_slice(&units);
+    }
     Ok(Some(task))
 }
 
@@ -536,9 +540,9 @@ pub(crate) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) ->
         }
         _ => service::explain_exit(task, exit),
     };
-    let (from, now) = (task.phase(), apply.head.cluster_time_ms);
-    let Some(attempt) = task.attempts.last_mut().filter(|_| matches!(from, TaskPhase::Assigned | TaskPhase::Running))
-    else {
+    let from = task.phase();
+    let now = apply.head.cluster_time_ms;
+    let (TaskPhase::Assigned | TaskPhase::Running, Some(attempt)) = (from, task.attempts.last_mut()) else {
         apply.found.report(&*task, format!("task {} is listed for a worker, and has no attempt", task.id));
         return Ok(());
     };

@@ -17,7 +17,10 @@ use crate::{job, namespace, publish};
 
 /// The services whose addresses restart a service's instances when they change.
 pub fn restarted_by(spec: &JobSpec) -> Vec<String> {
-    let options = spec.steps.iter().filter(|_| spec.service.is_some()).filter_map(|step| step.options.as_ref());
+    if spec.service.is_none() {
+        return Vec::new();
+    }
+    let options = spec.steps.iter().filter_map(|step| step.options.as_ref());
     let templates = options.flat_map(|options| &options.templates).filter(|it| it.on_change() == OnChange::Restart);
     let qualified = |service: &String| namespace::qualify(namespace::of(&spec.name), service);
     templates.flat_map(|template| &template.services).map(qualified).collect()
@@ -30,9 +33,10 @@ pub fn check_cycles(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Rejec
     let mut seen = BTreeSet::new();
     while let Some((name, reader)) = open.pop() {
         if name == spec.name {
-            let whose = match reader == name {
-                true => "the job's own addresses".into(),
-                false => format!("addresses that lead to job {reader}, whose template reads this job's"),
+            let whose = if reader == name {
+                "the job's own addresses".into()
+            } else {
+                format!("addresses that lead to job {reader}, whose template reads this job's")
             };
             let why = format!("it reads {whose}, so restarts would never end; set on_change to a signal or \"none\"");
             return Ok(Err(Reject::Invalid { field: "template".into(), why }));
@@ -69,7 +73,8 @@ fn read(store: &Store<'_, View>, namespace: &str, templates: &[Template]) -> Res
     let ranges = prefixes.map(|prefix| (prefix.clone(), format!("{}0", &prefix[..prefix.len() - 1])));
     let ranges: BTreeSet<_> = keys.map(|key| (key.clone(), String::new())).chain(ranges).collect();
     let failed = |error: String| Ok(TemplateInputs { keys: Vec::new(), error });
-    let (mut values, mut bytes) = (BTreeMap::new(), 0);
+    let mut values = BTreeMap::new();
+    let mut bytes = 0;
     for (key, end) in ranges {
         let limit = 2 * i64::from(INSTANCES_MAX);
         let range = RangeRequest { key: key.into(), range_end: end.into(), limit, ..RangeRequest::default() };

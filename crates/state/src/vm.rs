@@ -107,7 +107,9 @@ pub(crate) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, reason: R
     let now = calendar::now(&apply.head).unwrap_or_default().0;
     let left = std::mem::replace(&mut instance.volume, format!("{}-{now}-{}", task.job, attempt.token));
     // A VM that was lost with its worker may have run without a report, so its disk is kept.
-    if let Some(mut worker) = worker.filter(|_| reason != Reason::Lost) {
+    if reason != Reason::Lost
+        && let Some(mut worker) = worker
+    {
         worker.discard.push(left);
         worker::write(apply, &worker)?;
     }

@@ -211,7 +211,9 @@ pub(crate) fn renew(
             if apply.has(format::ROLLOUTS) {
                 worker.renewal = worker.renewal.max(request.number);
             }
-            if let Some(registered) = request.registered.as_ref().filter(|_| apply.has(format::BOUNDED)) {
+            if apply.has(format::BOUNDED)
+                && let Some(registered) = request.registered.as_ref()
+            {
                 note(apply, &mut worker, registered);
             }
             let mut lease = lease(apply, &mut worker, request.keep_ms);
@@ -301,7 +303,8 @@ pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -
         sometimes!("what a worker had said in another life came late");
         return Ok(Err(Reject::Conflict(format!("worker {id} has begun another life since"))));
     }
-    let (from, to) = (worker.status(), request.status());
+    let from = worker.status();
+    let to = request.status();
     if !is_legal(Some(from), to) {
         let why = format!("{}: a worker is online, draining or offline", request.status);
         return Ok(Err(Reject::Invalid { field: "status".into(), why }));
@@ -328,7 +331,8 @@ pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -
 
 /// Drains or resumes a worker. One that is offline has that status when it registers again.
 fn wish(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<Result<(), Reject>, Fault> {
-    let (id, to) = (NodeId(request.worker), request.status());
+    let id = NodeId(request.worker);
+    let to = request.status();
     let is_member = member::is_live(&apply.rows, id)?;
     let Some(mut worker) = find(&apply.rows, id)?.filter(|it| is_member || it.status() != WorkerStatus::Offline) else {
         return Ok(Err(Reject::WorkerOffline(id)));

@@ -62,9 +62,10 @@ fn put_node(
     }
     let PutActorNode { address, certificate, kinds, ttl_s, is_update } = put.clone();
     let record = Record { address, certificate, kinds, proof: proof(&request.secret) };
-    let found = match is_update {
-        true => Some(own_node(&kv::current(apply), &request.node, &request.secret)?),
-        false => find_node(&kv::current(apply), &request.node)?,
+    let found = if is_update {
+        Some(own_node(&kv::current(apply), &request.node, &request.secret)?)
+    } else {
+        find_node(&kv::current(apply), &request.node)?
     };
     let lease = match &found {
         Some(holder) if holder.record.proof != record.proof => {
@@ -103,7 +104,8 @@ fn claim(
     claim: &ActorClaim,
     rights: Rights<'_>,
 ) -> Result<ClaimOutcome, NoAnswer> {
-    let (name, actor) = (&claim.name, format!("{}@{}", claim.actor, node.name));
+    let name = &claim.name;
+    let actor = format!("{}@{}", claim.actor, node.name);
     let (key, value, permission) = match claim.kind() {
         ClaimKind::Name => (format!("{NAMES}{name}"), actor, format!("{NAMES}{name}")),
         ClaimKind::Member => (format!("{GROUPS}{name}/{actor}"), String::new(), format!("{GROUPS}{name}/{actor}")),

@@ -100,7 +100,8 @@ pub fn member_ticket(head: &Head, target: &NodeEntry) -> ActorTicket {
 pub fn ticket(head: &Head, rows: &View, asked: &GetActorTicket, rights: Rights<'_>) -> Result<ActorTicket, NoAnswer> {
     rights.write(format!("{INBOXES}{}", asked.target).as_bytes(), b"")?;
     let store = Store::of(head, rows);
-    let target = find_node(&store, &asked.target)?.filter(|_| !head.credential_key.is_empty());
+    // A restored state has no key to sign with, and the nodes that it lists must register again.
+    let target = if head.credential_key.is_empty() { None } else { find_node(&store, &asked.target)? };
     let target = target.ok_or_else(|| Reject::NotFound(format!("the actor node {}", asked.target)))?;
     let caller = own_node(&store, &asked.node, &asked.secret)?;
     Ok(issue(head, &target, caller.name, caller.incarnation))

@@ -57,10 +57,13 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeAuth) -> Result<Resul
             Ok(())
         }
         Change::DeleteUser(delete) if auth.enabled && delete.name == ROOT => Err(AuthReject::RootNeeded.into()),
-        Change::DeleteUser(delete) => match USERS.remove(&mut apply.rows, &delete.name)? {
-            true => Ok(()),
-            false => Err(AuthReject::UserNotFound.into()),
-        },
+        Change::DeleteUser(delete) => {
+            if USERS.remove(&mut apply.rows, &delete.name)? {
+                Ok(())
+            } else {
+                Err(AuthReject::UserNotFound.into())
+            }
+        }
         Change::ChangePassword(change) => with_user(apply, &auth, &change.name, |row| {
             (row.password, row.since) = (change.hashed_password.clone(), auth.revision + 1);
             Ok(())
@@ -173,7 +176,9 @@ pub(crate) fn change_grants(
         return Ok(Err(Reject::Conflict(text)));
     }
     held.retain(|permission| !permissions.contains(permission));
-    held.extend(permissions.iter().filter(|_| adds));
+    if adds {
+        held.extend(permissions);
+    }
     held.sort_unstable();
     held.dedup();
     row.namespaces.retain(|grant| !grant.permissions.is_empty());

@@ -67,7 +67,9 @@ impl Auth {
         let holder =
             |role: String| (role.clone(), User::new(UserRow { roles: vec![role], ..Default::default() }, &roles));
         let holders = roles.keys().cloned().chain(BUILT_IN.map(String::from)).map(holder).collect();
-        let (revision, enabled, key) = (head.auth_revision, head.auth_enabled, head.auth_key.clone());
+        let revision = head.auth_revision;
+        let enabled = head.auth_enabled;
+        let key = head.auth_key.clone();
         Ok(Self { revision, enabled, key, users, roles, holders })
     }
 

@@ -26,8 +26,12 @@ pub fn sign_token(key: &[u8], token: &UserToken) -> String {
 
 /// Verifies and decodes a login token; `None` if it is malformed, its signature is wrong, or `key` is empty.
 pub fn read_token(key: &[u8], text: &str) -> Option<UserToken> {
-    let (says, tag) = text.split_once('.').filter(|_| !key.is_empty())?;
-    let (says, tag) = (URL_BASE64.decode(says).ok()?, URL_BASE64.decode(tag).ok()?);
+    if key.is_empty() {
+        return None;
+    }
+    let (says, tag) = text.split_once('.')?;
+    let says = URL_BASE64.decode(says).ok()?;
+    let tag = URL_BASE64.decode(tag).ok()?;
     hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), &says, &tag).ok()?;
     UserToken::decode(&*says).ok()
 }

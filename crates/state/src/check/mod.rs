@@ -59,7 +59,9 @@ pub(crate) fn correct(apply: &mut Apply<'_>) -> Result<u64, Fault> {
         let Check { head, corrections, counters, damaged, .. } = Check::of_work(&apply.head, &apply.rows)?;
         apply.head = head;
         apply.found = Found::new(&apply.head);
-        damaged.into_iter().for_each(|(subject, why)| apply.found.report(subject, why));
+        for (subject, why) in damaged {
+            apply.found.report(subject, why);
+        }
         corrected += counters + corrections.len() as u64;
         if corrections.is_empty() {
             break;

@@ -85,9 +85,10 @@ pub(super) fn check(check: &mut Check<'_>, workers: Vec<Worker>) -> Result<(), F
         check.no_others_in(table)?;
     }
     check.each(VOLUME_ROWS, |check, stored, volume| {
-        match volume.attempt == 0 || totals.tokens.contains(&volume.attempt) {
-            true => Ok(()),
-            false => check.expect(&stored.slot(), &Volume { attempt: 0, ..volume }),
+        if volume.attempt == 0 || totals.tokens.contains(&volume.attempt) {
+            Ok(())
+        } else {
+            check.expect(&stored.slot(), &Volume { attempt: 0, ..volume })
         }
     })?;
     let live = workers.iter().filter(|row| row.status() != WorkerStatus::Offline).count();
@@ -96,7 +97,9 @@ pub(super) fn check(check: &mut Check<'_>, workers: Vec<Worker>) -> Result<(), F
         let reserved = totals.workers.remove(&row.id).unwrap_or_default();
         worker(check, row, reserved)?;
     }
-    totals.workers.keys().for_each(|id| check.fail(format!("worker {id} has tasks, and no row")));
+    for id in totals.workers.keys() {
+        check.fail(format!("worker {id} has tasks, and no row"));
+    }
     Ok(())
 }
 
@@ -137,13 +140,17 @@ fn live_task(check: &mut Check<'_>, task: &Task, totals: &mut Totals) -> Result<
     add([&mut used.cpu_milli, &mut used.memory_bytes, &mut used.disk_bytes], wanted);
     ports.extend(task::fixed_ports(task));
     room::add_shared_ports(shared_ports, task);
-    attempt.units.iter().for_each(|it| units.entry(it.name.clone()).or_default().extend(&it.numbers));
+    for it in &attempt.units {
+        units.entry(it.name.clone()).or_default().extend(&it.numbers);
+    }
     check.expect(&ASSIGNED.at(AssignedKey { worker: NodeId(attempt.worker), task: TaskId(task.id) }), &())
 }
 
 /// The sums wrap, because a pending task may ask for any amount.
 fn add(sums: [&mut u64; 3], Resources { cpu_milli, memory_bytes, disk_bytes }: Resources) {
-    sums.into_iter().zip([cpu_milli, memory_bytes, disk_bytes]).for_each(|(sum, more)| *sum = sum.wrapping_add(more));
+    for (sum, more) in sums.into_iter().zip([cpu_milli, memory_bytes, disk_bytes]) {
+        *sum = sum.wrapping_add(more);
+    }
 }
 
 fn worker(check: &mut Check<'_>, mut row: Worker, reserved: Reserved) -> Result<(), Fault> {

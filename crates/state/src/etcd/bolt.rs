@@ -73,10 +73,13 @@ pub(super) struct Bolt<R> {
 impl<R: Read + Seek> Bolt<R> {
     /// Opens the database in the first `bytes` of a file.
     pub(super) fn open(mut file: R, bytes: u64) -> Result<Self, ImportError> {
-        let mut meta_at = |at: u64| match at + META_BYTES as u64 <= bytes {
-            true => Meta::parse(&read(&mut file, at, META_BYTES)?)
-                .ok_or_else(|| invalid(format!("its meta page at byte {at} is damaged"))),
-            false => Err(invalid(format!("it is truncated after byte {bytes}"))),
+        let mut meta_at = |at: u64| {
+            if at + META_BYTES as u64 <= bytes {
+                Meta::parse(&read(&mut file, at, META_BYTES)?)
+                    .ok_or_else(|| invalid(format!("its meta page at byte {at} is damaged")))
+            } else {
+                Err(invalid(format!("it is truncated after byte {bytes}")))
+            }
         };
         // bbolt would fall back to the other page, which silently loses a transaction.
         let first = meta_at(0)?;
@@ -168,7 +171,8 @@ fn elements(page: &Bytes) -> Option<Elements> {
     let entry = |at: usize| {
         let [offset, key_bytes, value_bytes] = [4, 8, 12].map(|field| number(page, at + field, 4));
         let key = at as u64 + offset?;
-        let (value, end) = (key + key_bytes?, key + key_bytes? + value_bytes?);
+        let value = key + key_bytes?;
+        let end = key + key_bytes? + value_bytes?;
         let is_within = key >= std::mem::replace(&mut used, end) && end <= page.len() as u64;
         is_within.then(|| (page.slice(key as usize..value as usize), page.slice(value as usize..end as usize)))
     };

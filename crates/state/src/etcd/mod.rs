@@ -172,9 +172,10 @@ fn check_sum(file: &mut (impl Read + Seek), bytes: u64) -> Result<(), ImportErro
     for at in (0..bytes).step_by(SNAPSHOT_CHUNK_BYTES) {
         sha.update(&bolt::read(file, at, (bytes - at).min(SNAPSHOT_CHUNK_BYTES as u64) as usize)?);
     }
-    match bolt::read(file, bytes, SHA256_OUTPUT_LEN)? == sha.finish().as_ref() {
-        true => Ok(()),
-        false => Err(invalid("it is damaged or truncated: its sha256 does not match")),
+    if bolt::read(file, bytes, SHA256_OUTPUT_LEN)? == sha.finish().as_ref() {
+        Ok(())
+    } else {
+        Err(invalid("it is damaged or truncated: its sha256 does not match"))
     }
 }
 
@@ -225,7 +226,8 @@ fn position(key: &[u8]) -> Result<(Position, bool), ImportError> {
 }
 
 fn version(at: Position, is_deletion: bool, value: Bytes) -> Result<KeyValue, ImportError> {
-    let (revision, bytes) = (signed(at.revision), value.len());
+    let revision = signed(at.revision);
+    let bytes = value.len();
     let damaged = || invalid(format!("its change at revision {revision} is damaged"));
     let row = KeyValue::decode(value).ok().filter(|row| !row.key.is_empty()).ok_or_else(damaged)?;
     if bytes > COMMAND_BYTES_MAX {
@@ -261,6 +263,8 @@ fn leases(db: &mut Bolt<impl Read + Seek>, sink: Sink<'_>) -> Result<u64, Import
         sink(Table::Leases, key, LeaseRow { ttl_s, end_ms, ..LeaseRow::default() }.encode_to_vec())
     })?;
     ends.sort_unstable();
-    ends.iter().try_for_each(|end| sink(Table::LeaseEnds, end.clone(), Vec::new()))?;
+    for end in &ends {
+        sink(Table::LeaseEnds, end.clone(), Vec::new())?;
+    }
     Ok(ends.len() as u64)
 }

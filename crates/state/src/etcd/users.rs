@@ -65,7 +65,9 @@ pub(super) fn users(db: &mut Bolt<impl Read + Seek>, sink: Sink<'_>) -> Result<u
         }
         let roles = Vec::from_iter(BTreeSet::from_iter(roles));
         at_most(&format!("{user} has"), roles.len(), "roles", ROLES_OF_USER_MAX)?;
-        roles.iter().try_for_each(|role| label("role", role.as_bytes()).map(drop))?;
+        for role in &roles {
+            label("role", role.as_bytes())?;
+        }
         sink(Table::Users, key, UserRow { password, roles, since: SINCE }.encode_to_vec())
     })?;
     Ok(count as u64)
@@ -111,10 +113,9 @@ fn label(kind: &str, name: &[u8]) -> Result<String, ImportError> {
 }
 
 fn at_most(who_has: &str, count: usize, what: &str, max: usize) -> Result<(), ImportError> {
-    match count <= max {
-        true => Ok(()),
-        false => Err(invalid(format!(
-            "{who_has} {count} {what}; at most {max}. Change that in etcd, and save another snapshot"
-        ))),
+    if count <= max {
+        Ok(())
+    } else {
+        Err(invalid(format!("{who_has} {count} {what}; at most {max}. Change that in etcd, and save another snapshot")))
     }
 }

@@ -98,7 +98,10 @@ impl Registered {
 /// Checks that a node has every enabled executor, in its version.
 pub fn check_registered(head: &Head, registered: &[ExecutorVersion]) -> Result<(), String> {
     let has = |row: &ExecutorRow| registered.iter().any(|it| it.name == row.name && it.version == row.version);
-    head.executors.iter().find(|row| !has(row)).map_or(Ok(()), |row| Err(missing(row, registered)))
+    match head.executors.iter().find(|row| !has(row)) {
+        Some(row) => Err(missing(row, registered)),
+        None => Ok(()),
+    }
 }
 
 fn missing(ExecutorRow { name, version, .. }: &ExecutorRow, registered: &[ExecutorVersion]) -> String {

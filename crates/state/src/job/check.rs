@@ -33,9 +33,8 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     check.counter("jobs", |head| &mut head.jobs, count);
     check.scan(JOB_VERSIONS.all(), |check, row| exists(check, row.key()?.job.into(), Table::JobVersions))?;
     check.scan(JOB_RUNS.all(), |check, row| exists(check, row.key()?.job.into(), Table::JobRuns))?;
-    check.each(VOLUME_ROWS, |check, _, row| match row.is_deleted || row.place.is_some() {
-        true => Ok(()),
-        false => exists(check, row.job, Table::Volumes),
+    check.each(VOLUME_ROWS, |check, _, row| {
+        if row.is_deleted || row.place.is_some() { Ok(()) } else { exists(check, row.job, Table::Volumes) }
     })?;
     check.each(NETWORKS, |check, stored, mut row| {
         for allocation in std::mem::take(&mut row.allocations) {

@@ -29,8 +29,12 @@ pub(crate) fn control(apply: &mut Apply<'_>, request: &ControlJob) -> Result<Res
         Verb::Restart => {
             job.restart_up_to = apply.head.tasks_submitted;
             // What has blocked the job so far need not block the restart. The leader decides that anew.
-            job.status.iter_mut().for_each(|status| status.blocked.clear());
-            job.rollout.iter_mut().for_each(|it| (it.deployment_error, it.is_deployment_refused) = Default::default());
+            if let Some(status) = &mut job.status {
+                status.blocked.clear();
+            }
+            if let Some(it) = &mut job.rollout {
+                (it.deployment_error, it.is_deployment_refused) = Default::default();
+            }
             ("restart", "all instances are replaced".into())
         }
         Verb::Rebalance => {
@@ -45,7 +49,9 @@ pub(crate) fn control(apply: &mut Apply<'_>, request: &ControlJob) -> Result<Res
         Verb::Resume if job.paused => {
             job.paused = false;
             job.last_ms = job.last_ms.max(calendar::now(&apply.head).unwrap_or_default().0);
-            job.rollout.iter_mut().for_each(|rollout| rollout.progress_ms = apply.head.cluster_time_ms);
+            if let Some(rollout) = &mut job.rollout {
+                rollout.progress_ms = apply.head.cluster_time_ms;
+            }
             ("resumed", "the job goes on".into())
         }
         Verb::Promote => {
@@ -98,7 +104,9 @@ fn admit(job: &Job, spec: &JobSpec, request: &ControlJob) -> Result<(), Reject> 
 
 fn trigger(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec) -> Result<Result<u64, Reject>, Fault> {
     runs::supersede(apply, &job.name, job.version)?;
-    if let Some(run) = runs::live(&apply.rows, &job.name)?.first().filter(|_| !spec.overlap) {
+    if !spec.overlap
+        && let Some(run) = runs::live(&apply.rows, &job.name)?.first()
+    {
         return Ok(Err(super::not_ended(run.run, &job.name)));
     }
     let too_many = Reject::Conflict(format!("{JOB_RUNS_KEPT} runs of job {} have not ended", job.name));

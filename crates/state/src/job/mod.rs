@@ -55,7 +55,10 @@ pub fn find(rows: &impl Read, name: &str) -> Result<Option<Job>, Fault> {
 /// # Errors
 /// The database failed.
 pub fn spec(rows: &impl Read, job: &Job) -> Result<JobSpec, Fault> {
-    version(rows, &job.name, job.version)?.map_or_else(|| check::substitute_spec(rows, &job.name), Ok)
+    match version(rows, &job.name, job.version)? {
+        Some(spec) => Ok(spec),
+        None => check::substitute_spec(rows, &job.name),
+    }
 }
 
 /// The specification of one version of a job; `None` if that version is not stored.
@@ -81,7 +84,9 @@ pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
     let volume = volume::find(rows, &job.volume)?;
     let hook = service::hook(rows, &job)?;
     let mut preparations = service::preparation::all(rows, &job)?;
-    preparations.iter_mut().for_each(|task| task.options = None);
+    for task in &mut preparations {
+        task.options = None;
+    }
     let runs = runs.collect::<Result<_, Fault>>()?;
     let schedule = in_force.and_then(|spec| Schedule::read(&spec.schedule, &spec.timezone).ok());
     let next_ms = schedule.and_then(|it| it.upcoming(&job).next()).map_or(0, |next| next.0);
@@ -129,7 +134,8 @@ pub fn list_in(
     found.truncate(JOBS_PAGE_MAX);
     let summary = |job: Job| {
         let run = run_of(rows, &job.name, job.runs)?;
-        let (spec, run) = (spec(rows, &job)?, run.map(|run| as_now(rows, run)).transpose()?);
+        let spec = spec(rows, &job)?;
+        let run = run.map(|run| as_now(rows, run)).transpose()?;
         let healthy = match spec.service {
             Some(_) => publish::healthy_places(&service::instances(rows, &job.name)?),
             None => 0,
@@ -246,15 +252,21 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
     if let Outcome::Changes(address) = address {
         // A rollback would need the address that the job gives up.
         disown_versions(apply, &mut job)?;
-        before.iter().try_for_each(|before| allocation::leave(apply, before))?;
-        address.into_iter().try_for_each(|address| allocation::take(apply, spec, address))?;
+        if let Some(before) = &before {
+            allocation::leave(apply, before)?;
+        }
+        if let Some(address) = address {
+            allocation::take(apply, spec, address)?;
+        }
     }
     job.paused &= !was_stopped && !runs_now;
     service::on_started(apply, &mut job, before.as_ref(), spec)?;
     if apply.has(format::SERVICES) {
         job.removed = false;
     }
-    if let Some(guest) = vm::of(spec).filter(|_| job.volume.is_empty()) {
+    if job.volume.is_empty()
+        && let Some(guest) = vm::of(spec)
+    {
         // The timestamp gives a later job of the same name a different disk.
         job.volume = if guest.volume.is_empty() {
             format!("{}-{}", namespace::flat(&job.name), now.0)
@@ -279,7 +291,9 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
         note(apply, &job.name, "put", version_text(apply, &job))?;
     }
     apply.head.jobs += u64::from(is_new);
-    apply.changes.extend(spec.service.is_some().then_some(Change::Service));
+    if spec.service.is_some() {
+        apply.changes.push(Change::Service);
+    }
     write(apply, &job)?;
     volume::on_put(apply, &mut job, spec)?;
     volume::update_reserves(apply, &job)?;
@@ -355,10 +369,13 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     if job.hook > 0 {
         task::forget(apply, TaskId(job.hook))?;
     }
-    job.preparations.iter().try_for_each(|id| task::forget(apply, TaskId(*id)))?;
-    match apply.has(format::VOLUMES) {
-        true => volume::on_removed(apply, job)?,
-        false => vm::on_removed(apply, job)?,
+    for id in &job.preparations {
+        task::forget(apply, TaskId(*id))?;
+    }
+    if apply.has(format::VOLUMES) {
+        volume::on_removed(apply, job)?
+    } else {
+        vm::on_removed(apply, job)?
     }
     JOB_VERSIONS.under(&job.name).clear(&mut apply.rows)?;
     JOBS.remove(&mut apply.rows, &job.name)?;

@@ -13,7 +13,9 @@ pub(super) fn insert(spans: &mut Vec<TimeSpan>, millis: u64) {
     }
     spans.insert(spans.partition_point(|span| span.last_ms < millis), TimeSpan { first_ms: millis, last_ms: millis });
     let narrowest = (1..spans.len()).min_by_key(|at| spans[*at].first_ms - spans[at - 1].last_ms);
-    if let Some(at) = narrowest.filter(|_| spans.len() > PAST_SPANS_MAX) {
+    if spans.len() > PAST_SPANS_MAX
+        && let Some(at) = narrowest
+    {
         spans[at - 1].last_ms = spans.remove(at).last_ms;
     }
 }

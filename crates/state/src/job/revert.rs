@@ -20,12 +20,15 @@ pub(crate) fn revert_target(rows: &impl Read, request: &RevertJob) -> Result<Res
     let Some(job) = find(rows, name)? else { return Ok(Err(Reject::NotFound(format!("job {name}")))) };
     let is_service = spec(rows, &job)?.service.is_some();
     let target = release::revert_target(&job, &JOB_VERSIONS.under(name).values(rows)?, request.version);
-    Ok(target.map_err(Reject::Conflict).and_then(|target| match is_service && target.spec.service.is_some() {
-        true => Ok(target),
-        false => Err(Reject::Conflict(format!(
-            "job {name} or its version {} is no service; put that version",
-            target.version
-        ))),
+    Ok(target.map_err(Reject::Conflict).and_then(|target| {
+        if is_service && target.spec.service.is_some() {
+            Ok(target)
+        } else {
+            Err(Reject::Conflict(format!(
+                "job {name} or its version {} is no service; put that version",
+                target.version
+            )))
+        }
     }))
 }
 
@@ -50,7 +53,9 @@ pub(crate) fn revert(apply: &mut Apply<'_>, request: &RevertJob) -> Result<Resul
             ..service::unguarded(apply, &target.spec)
         });
         note(apply, &job.name, "reverted", format!("{}: {why}", super::version_text(apply, &job)))?;
-    } else if let Some(rollout) = job.rollout.as_mut().filter(|_| release::has_gone_back(&before)) {
+    } else if release::has_gone_back(&before)
+        && let Some(rollout) = job.rollout.as_mut()
+    {
         // This gives up a migration that the last revert has asked for.
         rollout.hook_succeeded |= !migrates;
         job.paused = false;

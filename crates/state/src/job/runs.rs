@@ -289,7 +289,9 @@ fn on_step_ended(
     // A user may have stopped just this task; that stops the run too.
     run.stop_wanted |= phase == TaskPhase::Stopped;
     if run.stop_wanted {
-        run.steps.iter_mut().filter(|step| !has_begun(step)).for_each(|step| step.skipped = true);
+        for step in run.steps.iter_mut().filter(|step| !has_begun(step)) {
+            step.skipped = true;
+        }
     }
     match version(&apply.rows, name, run.version)?
         .filter(|spec| spec.steps.len() == run.steps.len() || !apply.has(format::CONTAINMENT))
@@ -342,7 +344,9 @@ pub(crate) fn go_back(apply: &mut Apply<'_>, by: Duration) -> Result<(), Fault> 
         if apply.has(format::ROLLOUTS) {
             // Runs of earlier formats were not recorded there.
             let runs = JOB_RUNS.under(&job.name).values(&apply.rows)?;
-            runs.iter().filter(|run| run.moment_ms > 0).for_each(|run| past::insert(&mut job.past, run.moment_ms));
+            for run in runs.iter().filter(|run| run.moment_ms > 0) {
+                past::insert(&mut job.past, run.moment_ms);
+            }
             job.last_ms = job.last_ms.min(now);
         } else {
             job.last_ms = job.last_ms.saturating_sub(by.as_millis() as u64);

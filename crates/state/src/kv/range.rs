@@ -39,7 +39,9 @@ impl<R: Read> Store<'_, R> {
         if range.sort_target() == SortTarget::Value {
             sort(&mut kvs, range, |row| row.value.clone());
             kvs.truncate(wanted(range).0);
-            kvs.iter_mut().filter(|_| range.keys_only).for_each(|row| row.value = Bytes::new());
+            for row in kvs.iter_mut().filter(|_| range.keys_only) {
+                row.value = Bytes::new();
+            }
         }
         Ok(RangeResponse { header: header(self.revision()), kvs, more, count: signed(count as u64) })
     }
@@ -69,7 +71,9 @@ impl<R: Read> Store<'_, R> {
         let (limit, wanted) = wanted(range);
         let is_in_order = range.sort_target() == SortTarget::Key && range.sort_order() != SortOrder::Descend;
         let wanted = if is_in_order { wanted.min(limit.saturating_add(1)) } else { wanted };
-        let (mut keys, mut count, mut first) = (Vec::new(), 0, None);
+        let mut keys = Vec::new();
+        let mut count = 0;
+        let mut first = None;
         let mut last = None;
         self.walk((&range.key, &range.range_end), revision, |key, version| {
             first.get_or_insert(version.at);

@@ -99,7 +99,8 @@ impl<'a, R: Read> Store<'a, R> {
 
     /// The keys of a range that exist at a revision, the first `limit` of them (all: `usize::MAX`).
     pub(super) fn select(&self, range: (&[u8], &[u8]), revision: u64, limit: usize) -> Result<Selection, NoAnswer> {
-        let (mut found, mut count) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut count = 0;
         let looked = self.walk(range, revision, |key, version| {
             count += 1;
             if found.len() < limit {
@@ -179,7 +180,9 @@ impl<'a, R: Read> Store<'a, R> {
     /// # Errors
     /// The database failed.
     pub fn changes(&self, from: u64, changes_max: usize, bytes_max: usize) -> Result<(Vec<Change>, u64), Fault> {
-        let (mut changes, mut bytes, mut last) = (Vec::<Change>::new(), 0, self.revision);
+        let mut changes = Vec::<Change>::new();
+        let mut bytes = 0;
+        let mut last = self.revision;
         VERSIONS.all().from(Position { revision: from, number: 0 }).scan(self.rows, |row| {
             let at = row.key()?;
             let before = changes.last().map_or(at.revision, |change| change.at.revision);
@@ -272,7 +275,8 @@ impl<'a, R: Read> Store<'a, R> {
     /// See [`NoAnswer`].
     pub(super) fn compare(&self, compare: &Compare) -> Result<bool, NoAnswer> {
         let range = (&*compare.key, &*compare.range_end);
-        let (mut is_there, mut all) = (false, true);
+        let mut is_there = false;
+        let mut all = true;
         if looks_into(compare) {
             let found = self.select(range, self.revision, usize::MAX)?.found;
             is_there = !found.is_empty();

@@ -76,11 +76,17 @@ pub(crate) fn txn(apply: &mut Apply<'_>, txn: &TxnRequest) -> Answer<TxnResponse
         let mut chosen = Chosen::default();
         writer.choose(txn, &mut chosen)?;
         // etcd reports the first of several errors. Before format 4, puts are checked before reads, as in etcd 3.4.
-        chosen.reads.iter().try_for_each(|range| writer.store().check_revision(range.revision).map(|_| ()))?;
-        chosen.puts.iter().try_for_each(|put| writer.weigh_put(put))?;
+        for range in &chosen.reads {
+            writer.store().check_revision(range.revision)?;
+        }
+        for put in &chosen.puts {
+            writer.weigh_put(put)?;
+        }
         let weighed = chosen.deletes.iter().map(|delete| Ok((*delete, writer.weigh_delete(delete)?)));
         let removed: Vec<_> = weighed.collect::<Result<_, NoAnswer>>()?;
-        chosen.reads.iter().try_for_each(|range| writer.weigh_read(range, &chosen.puts, &removed))?;
+        for range in &chosen.reads {
+            writer.weigh_read(range, &chosen.puts, &removed)?;
+        }
         Ok(chosen.branches)
     };
     answer(checked, apply, weigh, |writer, branches| writer.txn(txn, &mut branches.into_iter()))
@@ -88,7 +94,8 @@ pub(crate) fn txn(apply: &mut Apply<'_>, txn: &TxnRequest) -> Answer<TxnResponse
 
 /// Makes the revisions before the requested one unreadable, and restarts the sweep.
 pub(crate) fn compact(apply: &mut Apply<'_>, compact: &CompactionRequest) -> Answer<CompactionResponse> {
-    let (newest, compacted) = (apply.head.revision, apply.head.compacted);
+    let newest = apply.head.revision;
+    let compacted = apply.head.compacted;
     let asked = u64::try_from(compact.revision).unwrap_or_default();
     if asked <= compacted {
         return Ok(Err(KvReject::Compacted { asked, compacted }.into()));
@@ -130,7 +137,9 @@ pub(crate) fn drop_leased(apply: &mut Apply<'_>, lease: LeaseId) -> Result<(), F
     };
     let before = apply.head.revision;
     let mut writer = Writer { apply, before, changes: 0 };
-    keys.iter().try_for_each(|key| writer.delete(key))?;
+    for key in &keys {
+        writer.delete(key)?;
+    }
     let revision = writer.revision();
     apply.head.revision = revision;
     Ok(())
@@ -164,7 +173,8 @@ pub(crate) fn set_keys(apply: &mut Apply<'_>, wanted: &[(Bytes, Option<Bytes>)])
 
 /// Sets a key under a lease that exists, or removes it, at a revision of its own.
 pub(crate) fn set_leased(apply: &mut Apply<'_>, key: &str, value: Option<(String, LeaseId)>) -> Result<(), NoAnswer> {
-    let (before, key) = (apply.head.revision, Bytes::from(key.to_owned()));
+    let before = apply.head.revision;
+    let key = Bytes::from(key.to_owned());
     let mut writer = Writer { apply, before, changes: 0 };
     match value {
         Some((value, lease)) => {
@@ -318,7 +328,8 @@ impl<'txn> Writer<'_, 'txn> {
             is_within(&delete.key, keys.0, keys.1) || is_within(keys.0, &delete.key, &delete.range_end)
         };
         let removed: usize = removed.iter().filter(|(delete, _)| meets(delete)).map(|(_, count)| count).sum();
-        let (is_newest, limit) = (range.revision <= 0, wanted(range).1);
+        let is_newest = range.revision <= 0;
+        let limit = wanted(range).1;
         let is_seen = |put: &&&PutRequest| is_newest && limit > 0 && is_within(&put.key, keys.0, keys.1);
         let set: u64 = puts.iter().filter(is_seen).map(|put| put.encoded_len() as u64).sum();
         let limit = if is_newest && limit > 0 { limit.saturating_add(removed) } else { limit };
@@ -355,7 +366,7 @@ impl<'txn> Writer<'_, 'txn> {
             lease,
             ..KeyValue::default()
         })?;
-        Ok(PutResponse { header: header(self.revision()), prev_kv: prev.filter(|_| put.prev_kv) })
+        Ok(PutResponse { header: header(self.revision()), prev_kv: if put.prev_kv { prev } else { None } })
     }
 
     fn delete(&mut self, key: &Bytes) -> Result<(), Fault> {

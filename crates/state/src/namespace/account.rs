@@ -169,9 +169,10 @@ pub(crate) fn check(rows: &impl Read, name: &str, growth: Growth) -> Result<Resu
     if wanted <= bound {
         return Ok(Ok(()));
     }
-    let what = match bound < max {
-        true => format!("stored bytes for new work, nine tenths of the quota of {max},"),
-        false => "stored bytes".into(),
+    let what = if bound < max {
+        format!("stored bytes for new work, nine tenths of the quota of {max},")
+    } else {
+        "stored bytes".into()
     };
     Ok(Err(exceeded(&namespace, &what, "stored", wanted, bound.min(max))))
 }

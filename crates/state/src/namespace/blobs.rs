@@ -71,7 +71,9 @@ fn counted(head: &Head, rows: &impl Read, namespace: &str, is_enough: impl Fn(&S
         return Ok(sizes);
     }
     for job in jobs_of(rows, namespace)? {
-        of_job(rows, &job)?.iter().for_each(|file| insert(&mut sizes, &file.hash, file.bytes));
+        for file in &of_job(rows, &job)? {
+            insert(&mut sizes, &file.hash, file.bytes);
+        }
     }
     // A specification may state a wrong size, and an upload cannot.
     for row in reservations(rows, namespace)? {
@@ -93,11 +95,16 @@ pub(super) fn check(
     namespace: &str,
     files: &[&File],
 ) -> Result<Result<(), Reject>, Fault> {
-    let Some(max) = quota_of(rows, namespace)?.blob_bytes.filter(|_| !files.is_empty()) else { return Ok(Ok(())) };
+    if files.is_empty() {
+        return Ok(Ok(()));
+    }
+    let Some(max) = quota_of(rows, namespace)?.blob_bytes else { return Ok(Ok(())) };
     let has_all = |sizes: &Sizes| files.iter().all(|file| sizes.get(&file.hash) >= Some(&file.bytes));
     let mut sizes = counted(head, rows, namespace, has_all)?;
     let before = sum(&sizes);
-    files.iter().for_each(|file| insert(&mut sizes, &file.hash, file.bytes));
+    for file in files {
+        insert(&mut sizes, &file.hash, file.bytes);
+    }
     Ok(if sum(&sizes) > max.max(before) {
         Err(exceeded(namespace, "bytes of blobs", "blobs", sum(&sizes), max))
     } else {
@@ -107,9 +114,15 @@ pub(super) fn check(
 
 /// Whether a caller's uploads need a reservation: each namespace in which it deploys has a bound.
 pub fn is_bounded(rows: &impl Read, rights: Rights<'_>) -> Result<bool, Fault> {
-    deployed_by(rows, rights)?
-        .iter()
-        .try_fold(rights.all().is_err(), |all, name| Ok(all && quota_of(rows, name)?.blob_bytes.is_some()))
+    if rights.all().is_ok() {
+        return Ok(false);
+    }
+    for name in deployed_by(rows, rights)? {
+        if quota_of(rows, &name)?.blob_bytes.is_none() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// An upload names no namespace, so it counts against the first of its caller's that has space.
@@ -120,7 +133,8 @@ pub(crate) fn reserve(
 ) -> Result<Result<ReserveBlobReply, Reject>, Fault> {
     let file = File { hash: blob.hash.clone(), bytes: blob.bytes, name: String::new() };
     let mut refusal = AuthReject::Denied.into();
-    for namespace in apply.auth.rights(user).map_or(Ok(Vec::new()), |rights| deployed_by(&apply.rows, rights))? {
+    let Ok(rights) = apply.auth.rights(user) else { return Ok(Err(refusal)) };
+    for namespace in deployed_by(&apply.rows, rights)? {
         let earlier = reservations(&apply.rows, &namespace)?;
         if earlier.iter().filter(|row| is_recent(&apply.head, row)).count() >= BLOB_RESERVATIONS_MAX {
             let what = format!("the uploads of the namespace {namespace} within {BLOB_RESERVATION:?}");

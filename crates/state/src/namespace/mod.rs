@@ -75,7 +75,8 @@ pub struct Fill {
 pub fn fills(rows: &impl Read) -> Result<Vec<Fill>, Fault> {
     let mut fills = Vec::new();
     for row in all(rows)? {
-        let (quota, account) = (row.store_quota.unwrap_or_default(), account::of_namespace(rows, &row.name)?);
+        let quota = row.store_quota.unwrap_or_default();
+        let account = account::of_namespace(rows, &row.name)?;
         for (option, used, max) in
             [("runs", account.runs, quota.runs), ("stored", account.stored_bytes, quota.stored_bytes)]
         {
@@ -93,7 +94,8 @@ pub fn list(head: &Head, rows: &impl Read, auth: &Auth, rights: Rights<'_>) -> R
             let grant = auth.role(role)?.namespaces.iter().find(|grant| grant.namespace == row.name)?;
             Some(NamespaceGrant { role: role.clone(), ..grant.clone() })
         });
-        let (grants, usage) = (held.collect(), usage.remove(&row.name).unwrap_or_default());
+        let grants = held.collect();
+        let usage = usage.remove(&row.name).unwrap_or_default();
         let store_usage =
             (head.format >= format::CONTAINMENT).then(|| store::usage(head, rows, &row.name)).transpose()?;
         Ok(NamespaceStatus { grants, usage: Some(usage), store_usage, namespace: Some(row) })
@@ -105,7 +107,8 @@ pub fn list(head: &Head, rows: &impl Read, auth: &Auth, rights: Rights<'_>) -> R
 }
 
 pub(crate) fn create(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<(), Reject>, Fault> {
-    let (name, others) = (&row.name, all(&apply.rows)?);
+    let name = &row.name;
+    let others = all(&apply.rows)?;
     let conflict = |why: String| Ok(Err(Reject::Conflict(format!("namespace {name} {why}"))));
     match others.iter().find(|other| uid(&other.name) == uid(name)) {
         Some(other) if other.name == *name => return conflict(format!("exists; see: cairn namespace update {name}")),

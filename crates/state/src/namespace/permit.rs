@@ -79,10 +79,13 @@ impl<R: Read> Deployer<'_, R> {
             Kind::DeleteVolume(it) => self.may_deploy(volume::find(self.rows, &it.name)?.as_ref().map(|it| &*it.job)),
             Kind::ControlJob(control) => {
                 self.may_deploy(Some(&control.name))?;
-                let Some(job) = job::find(self.rows, &control.name)?.filter(|_| control.verb() == Verb::Trigger) else {
-                    return Ok(());
-                };
-                Ok(quota::check_trigger(self.head, self.rows, &self.namespace(&job.name)?, &job)??)
+                // Only a trigger starts more than the job has counted for.
+                if control.verb() == Verb::Trigger
+                    && let Some(job) = job::find(self.rows, &control.name)?
+                {
+                    quota::check_trigger(self.head, self.rows, &self.namespace(&job.name)?, &job)??;
+                }
+                Ok(())
             }
             _ => Ok(()),
         }
@@ -132,7 +135,8 @@ impl<R: Read> Deployer<'_, R> {
                     self.rights.write(&start, &end).or_else(why)?;
                 }
                 None => {
-                    let (task, options) = (step.task.clone(), step.options.clone());
+                    let task = step.task.clone();
+                    let options = step.options.clone();
                     self.options(&namespace, &task.unwrap_or_default(), &options.unwrap_or_default())?;
                 }
             }
@@ -240,8 +244,9 @@ fn check_policy(namespace: &Namespace, options: &TaskOptions) -> Result<(), Reje
     if lacks(PROCESS) && (has_exec_check || options.guest.as_ref().is_some_and(|guest| guest.loopback)) {
         return refuse("driver", format!("vm.loopback and health.exec need {PROCESS}"), &namespace.drivers);
     }
-    match options.run_as.is_empty() || namespace.users.contains(&options.run_as) {
-        true => Ok(()),
-        false => refuse("run_as", format!("{:?}", options.run_as), &namespace.users),
+    if options.run_as.is_empty() || namespace.users.contains(&options.run_as) {
+        Ok(())
+    } else {
+        refuse("run_as", format!("{:?}", options.run_as), &namespace.users)
     }
 }

@@ -61,12 +61,13 @@ fn stated_bytes(guest: &Guest) -> u64 {
 fn check_states_disk(namespace: &Namespace, before: Option<&JobSpec>, spec: &JobSpec) -> Result<(), Reject> {
     let is_new = !before.and_then(vm::of).is_some_and(vm::has_disk);
     let is_unsized = vm::of(spec).is_some_and(|guest| vm::has_disk(guest) && stated_bytes(guest) == 0);
-    match is_new && is_unsized && namespace.quota.is_some_and(|quota| quota.disk_bytes.is_some()) {
-        true => invalid(
+    if is_new && is_unsized && namespace.quota.is_some_and(|quota| quota.disk_bytes.is_some()) {
+        invalid(
             "vm.disk",
             format!("missing; the namespace {} has a quota for it, so give a size: --disk", namespace.name),
-        ),
-        false => Ok(()),
+        )
+    } else {
+        Ok(())
     }
 }
 
@@ -100,8 +101,10 @@ fn of_spec(head: &Head, rows: &impl Read, spec: &JobSpec) -> Result<Amounts, Fau
 /// What a job counts for: the most that it can come to without another command.
 fn of_job(head: &Head, rows: &impl Read, job: &Job) -> Result<Amounts, Fault> {
     let spec = job::spec(rows, job)?;
-    let of_version =
-        |number| job::version(rows, &job.name, number)?.map_or(Ok(Amounts::default()), |it| of_spec(head, rows, &it));
+    let of_version = |number| match job::version(rows, &job.name, number)? {
+        Some(spec) => of_spec(head, rows, &spec),
+        None => Ok(Amounts::default()),
+    };
     let mut running = Amounts::default();
     for run in job::live_runs(rows, &job.name)? {
         running = running.plus(of_version(run.version)?);
@@ -131,7 +134,10 @@ fn of_rollback(head: &Head, rows: &impl Read, job: &Job, spec: &JobSpec) -> Resu
     if head.format < format::CONTAINMENT || !service::is_alike(&job::spec(rows, job)?, spec) {
         return Ok(Amounts::default());
     }
-    service::rollback_target(rows, job, spec)?.map_or(Ok(Amounts::default()), |good| of_spec(head, rows, &good))
+    match service::rollback_target(rows, job, spec)? {
+        Some(good) => of_spec(head, rows, &good),
+        None => Ok(Amounts::default()),
+    }
 }
 
 fn amounts(head: &Head, rows: &impl Read, only: Option<&str>) -> Result<BTreeMap<String, Amounts>, Fault> {
@@ -221,7 +227,8 @@ fn check(head: &Head, rows: &impl Read, namespace: &Namespace, more: Amounts) ->
 
 /// A task that reserves nothing would pass any quota.
 fn check_reserves(namespace: &Namespace, task: &TaskSpec) -> Result<(), Reject> {
-    let (quota, wanted) = (namespace.quota.unwrap_or_default(), task.resources.unwrap_or_default());
+    let quota = namespace.quota.unwrap_or_default();
+    let wanted = task.resources.unwrap_or_default();
     for (field, max, amount) in
         [("cpu", quota.cpu_milli, wanted.cpu_milli), ("memory", quota.memory_bytes, wanted.memory_bytes)]
     {
@@ -273,28 +280,26 @@ pub(super) fn check_job(
     // deployment may stay beyond the quota, but no second one.
     let program = service::program_of(spec);
     let is_further = |job: &Job| job.deployments.len() > 1 && job.deployments.iter().all(|it| it.program != program);
-    let had = before
-        .filter(|job| !spec.overlap && !is_further(job))
-        .map(|job| of_job(head, rows, job))
-        .transpose()?
-        .unwrap_or_default();
-    let rollback = before
-        .filter(|_| spec.service.is_some())
-        .map(|job| of_rollback(head, rows, job, spec))
-        .transpose()?
-        .unwrap_or_default();
+    let had = match before {
+        Some(job) if !spec.overlap && !is_further(job) => of_job(head, rows, job)?,
+        _ => Amounts::default(),
+    };
+    let rollback = match before {
+        Some(job) if spec.service.is_some() => of_rollback(head, rows, job, spec)?,
+        _ => Amounts::default(),
+    };
     let wanted = of_spec(head, rows, spec)?;
-    Ok(check(head, rows, namespace, wanted.max(rollback).with(had, u64::saturating_sub))?.map_err(
-        |reject| match reject {
-            Reject::Conflict(why) if before.is_some_and(is_further) => Reject::Conflict(format!(
-                "{why}. The job's old versions count until their runs end; see: cairn deployment list"
-            )),
-            Reject::Conflict(why) if wanted.max(rollback).0 != wanted.0 => Reject::Conflict(format!(
-                "{why}. The last good version counts until the update has ended, because it may roll back"
-            )),
-            reject => reject,
-        },
-    ))
+    let more = wanted.max(rollback).with(had, u64::saturating_sub);
+    // The refusal explains any part of the amount that the specification does not show.
+    Ok(match check(head, rows, namespace, more)? {
+        Err(Reject::Conflict(why)) if before.is_some_and(is_further) => Err(Reject::Conflict(format!(
+            "{why}. The job's old versions count until their runs end; see: cairn deployment list"
+        ))),
+        Err(Reject::Conflict(why)) if wanted.max(rollback).0 != wanted.0 => Err(Reject::Conflict(format!(
+            "{why}. The last good version counts until the update has ended, because it may roll back"
+        ))),
+        verdict => verdict,
+    })
 }
 
 pub(super) fn check_trigger(

@@ -73,7 +73,11 @@ pub(crate) fn check_share(
     more: u64,
     used: impl FnOnce() -> Result<u64, Fault>,
 ) -> Verdict {
-    let Some(percent) = quota_of(rows, namespace)?.share_percent.filter(|_| more > 0) else { return Ok(Ok(())) };
+    // What adds nothing passes, also in a namespace that is above its share.
+    if more == 0 {
+        return Ok(Ok(()));
+    }
+    let Some(percent) = quota_of(rows, namespace)?.share_percent else { return Ok(Ok(())) };
     let wanted = used()? + more;
     let max = limit * percent / 100;
     Ok(if wanted > max { Err(exceeded(namespace, what, "share", wanted, max)) } else { Ok(()) })
@@ -86,7 +90,9 @@ pub(super) fn check_task(rows: &impl Read, namespace: &str, input_bytes: u64) ->
 }
 
 pub(super) fn check_job(rows: &impl Read, namespace: &str, before: Option<&Job>, spec: &JobSpec) -> Verdict {
-    if let Some(max) = quota_of(rows, namespace)?.jobs.filter(|_| before.is_none()) {
+    if before.is_none()
+        && let Some(max) = quota_of(rows, namespace)?.jobs
+    {
         let jobs = jobs_of(rows, namespace)?.len() as u64;
         if jobs >= max {
             return Ok(Err(exceeded(namespace, "jobs", "jobs", jobs + 1, max)));

@@ -38,7 +38,8 @@ fn network_of(spec: &JobSpec) -> &str {
 
 /// The interface of a job whose specification in force is `spec`.
 pub(crate) fn of_job(rows: &impl Read, spec: &JobSpec) -> Result<Option<Interface>, Fault> {
-    find(rows, network_of(spec))?.map_or(Ok(None), |network| network.interface(&spec.name))
+    let Some(network) = find(rows, network_of(spec))? else { return Ok(None) };
+    network.interface(&spec.name)
 }
 
 /// The shape that a VM's next attempt has, with the address that its specification may leave open.
@@ -126,7 +127,9 @@ pub(crate) fn take(apply: &mut Apply<'_>, spec: &JobSpec, address: Ipv4Addr) -> 
 pub(crate) fn leave(apply: &mut Apply<'_>, spec: &JobSpec) -> Result<(), Fault> {
     let Some(mut network) = find(&apply.rows, network_of(spec))? else { return Ok(()) };
     network.allocations.retain(|it| it.job != spec.name || it.lost_on > 0);
-    network.allocations.iter_mut().filter(|it| it.job == spec.name).for_each(|held| held.job.clear());
+    for held in network.allocations.iter_mut().filter(|it| it.job == spec.name) {
+        held.job.clear();
+    }
     publish(apply, &network, &spec.name, None)?;
     write(apply, &network)
 }

@@ -51,7 +51,8 @@ fn find_or_plan(rows: &impl Read, namespace: &str) -> Result<Option<Network>, Fa
     let mut names = [usual.clone()].into_iter().chain((2..).map(|number| format!("{usual}-{number}")));
     let name = names.find(|name| others.iter().all(|other| other.name() != name));
     Ok(name.zip(range).map(|(name, range)| {
-        let (range, namespace) = (range.to_string(), namespace.into());
+        let range = range.to_string();
+        let namespace = namespace.into();
         let spec = NetworkSpec { name, range, namespace, is_for_containers: true, ..NetworkSpec::default() };
         Network { spec: Some(spec), ..Network::default() }
     }))
@@ -70,14 +71,20 @@ fn open(apply: &mut Apply<'_>, namespace: &str) -> Result<Option<Network>, Fault
 /// The first free address from `start` on, or else the first of all.
 fn next_free(network: &Network, start: u32) -> Result<Option<u32>, Fault> {
     let free = network.pool()?.free(network.taken());
-    let later = free.iter().find(|it| *it.end() >= start).map(|it| start.max(*it.start()));
-    Ok(later.or(free.first().map(|it| *it.start())).filter(|_| network.taken().count() < NETWORK_ADDRESSES_MAX))
+    if network.taken().count() >= NETWORK_ADDRESSES_MAX {
+        return Ok(None);
+    }
+    if let Some(later) = free.iter().find(|it| *it.end() >= start) {
+        return Ok(Some(start.max(*later.start())));
+    }
+    Ok(free.first().map(|it| *it.start()))
 }
 
 /// The entry of a service with a network, without its address.
 fn entry(spec: &JobSpec) -> Option<NetworkService> {
     let options = spec.service.as_ref().and(spec.steps.first())?.options.as_ref()?;
-    let (name, aliases) = (namespace::split(&spec.name).1.into(), options.network.as_ref()?.aliases.clone());
+    let name = namespace::split(&spec.name).1.into();
+    let aliases = options.network.as_ref()?.aliases.clone();
     Some(NetworkService { name, aliases, project: options.project.clone(), ..NetworkService::default() })
 }
 
@@ -142,7 +149,8 @@ fn locate(rows: &impl Read, task: &Task) -> Result<Option<(Network, usize)>, Fau
 /// Follows an instance's health.
 pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     let Some((mut network, at)) = locate(&apply.rows, task)? else { return Ok(()) };
-    let (endpoint, is_silent) = (&mut network.endpoints[at], task.instance.as_ref().is_some_and(|it| it.silent));
+    let endpoint = &mut network.endpoints[at];
+    let is_silent = task.instance.as_ref().is_some_and(|it| it.silent);
     if (endpoint.standing(), endpoint.is_silent) == (standing(task), is_silent) {
         return Ok(());
     }

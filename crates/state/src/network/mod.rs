@@ -59,7 +59,9 @@ pub fn peers(rows: &View, own: NodeId) -> Result<NetworkPeers, Fault> {
     let mut services = Vec::new();
     for network in all(rows)? {
         let mut by_worker = BTreeMap::<NodeId, Vec<u32>>::new();
-        guests(&network).for_each(|(worker, address)| by_worker.entry(worker).or_default().push(address));
+        for (worker, address) in guests(&network) {
+            by_worker.entry(worker).or_default().push(address);
+        }
         if by_worker.remove(&own).is_none() {
             continue;
         }
@@ -128,7 +130,8 @@ fn create(apply: &mut Apply<'_>, mut spec: NetworkSpec) -> Result<Result<(), Rej
     let others = all(&apply.rows)?;
     if spec.is_for_containers {
         if let Some(other) = containers::of_namespace(&apply.rows, &spec.namespace)? {
-            let (namespace, other) = (&spec.namespace, other.name());
+            let namespace = &spec.namespace;
+            let other = other.name();
             return conflict(format!(
                 "the containers of {namespace} have a network; first: cairn network delete {other}"
             ));

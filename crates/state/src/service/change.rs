@@ -31,7 +31,8 @@ pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, plac
         false => (job.volume.clone(), job.home),
     };
     let pinned_to = if service.on_all_workers { place.into() } else { 0 };
-    let (spread, program) = (service.spread, program_of(spec));
+    let spread = service.spread;
+    let program = program_of(spec);
     let instance = Instance { place, version, spread, volume, home, pinned_to, program, ..Instance::default() };
     let options = (options != TaskOptions::default()).then_some(options);
     let mut task =
@@ -43,7 +44,9 @@ pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, plac
         let running =
             there.iter().filter(stays).filter_map(|old| Some((!publish::is_fit(old), old.id, task::current(old)?)));
         let worker = running.min_by_key(|(is_unfit, id, _)| (*is_unfit, *id)).map(|(.., attempt)| attempt.worker);
-        task.instance.iter_mut().for_each(|instance| instance.follows_on = worker.unwrap_or(0));
+        if let Some(instance) = &mut task.instance {
+            instance.follows_on = worker.unwrap_or(0);
+        }
     }
     Ok(task)
 }
@@ -61,8 +64,12 @@ fn successor(apply: &mut Apply<'_>, job: &Job, is_good: bool, place: u32) -> Res
 }
 
 fn instance_of(apply: &mut Apply<'_>, job: &Job, version: u64, place: u32) -> Result<Option<Task>, Fault> {
-    let spec = job::version(&apply.rows, &job.name, version)?.filter(|spec| spec.service.is_some());
-    let Some(spec) = spec.filter(|_| !job.stopped && task::may_create(&apply.head)) else { return Ok(None) };
+    if job.stopped || !task::may_create(&apply.head) {
+        return Ok(None);
+    }
+    let Some(spec) = job::version(&apply.rows, &job.name, version)?.filter(|spec| spec.service.is_some()) else {
+        return Ok(None);
+    };
     if owns_volume(&spec, place) && !volume::ensure(apply, &job.name, place)? {
         return Ok(None);
     }
@@ -115,12 +122,18 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstances) -> Res
     for kept in job.deployments.iter().filter(|it| change.begin_kept.contains(&it.id)) {
         if let Some(mut task) = instance_of(apply, &job, kept.version, 0)? {
             sometimes!("an instance of an old version began for its runs");
-            task.instance.iter_mut().for_each(|instance| instance.retired_ms = apply.head.cluster_time_ms.max(1));
+            if let Some(instance) = &mut task.instance {
+                instance.retired_ms = apply.head.cluster_time_ms.max(1);
+            }
             task::create(apply, task)?;
         }
     }
-    change.undeploy.iter().try_for_each(|id| object::jobs::undeploy(apply, *id))?;
-    change.unprepare.iter().try_for_each(|id| preparation::discard(apply, &change.job, TaskId(*id)))?;
+    for id in &change.undeploy {
+        object::jobs::undeploy(apply, *id)?;
+    }
+    for id in &change.unprepare {
+        preparation::discard(apply, &change.job, TaskId(*id))?;
+    }
     // Reload the job, because the steps above have changed its row.
     let Some(mut job) = job::find(&apply.rows, &change.job)? else { return Ok(true) };
     for wanted in &change.prepare {
@@ -194,7 +207,9 @@ fn restart(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
 fn mark_misplaced(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
     let Some(mut task) = task::find(&apply.rows, id)? else { return Ok(()) };
     sometimes!("a rebalance moved an instance");
-    task.instance.iter_mut().for_each(|instance| instance.is_misplaced = true);
+    if let Some(instance) = &mut task.instance {
+        instance.is_misplaced = true;
+    }
     note(apply, &task, "moving", format!("{} is replaced on a better worker", name(&task)))?;
     write(apply, &task)
 }
@@ -210,7 +225,9 @@ fn replace(apply: &mut Apply<'_>, job: &Job, replacement: &v1::Replacement) -> R
         return Ok(());
     }
     sometimes!("a successor had a reservation while its predecessor ended");
-    new.instance.iter_mut().for_each(|instance| instance.reserved_on = replacement.worker);
+    if let Some(instance) = &mut new.instance {
+        instance.reserved_on = replacement.worker;
+    }
     reserve::keep(apply, &old, &new, replacement.worker)?;
     task::create(apply, new)?;
     retire(apply, TaskId(old.id))
@@ -232,7 +249,9 @@ fn inherit_room(apply: &mut Apply<'_>, new: &mut Task, place: u32) -> Result<(),
     let ending = ending.filter(|other| other.instance.as_ref().is_some_and(|it| it.retired_ms > 0));
     if room::hold(apply, NodeId(instance.reserved_on), new, ending)? {
         sometimes!("an instance inherited the room of one that had not started");
-        new.instance.iter_mut().for_each(|new| new.reserved_on = instance.reserved_on);
+        if let Some(new) = &mut new.instance {
+            new.reserved_on = instance.reserved_on;
+        }
     }
     Ok(())
 }

@@ -144,7 +144,7 @@ pub fn outline(rows: &impl Read, job: &str) -> Result<Vec<Task>, Fault> {
         if let Some(spec) = task.spec.as_mut() {
             (spec.command, spec.env) = Default::default();
         }
-        for options in task.options.iter_mut() {
+        if let Some(options) = &mut task.options {
             (options.templates, options.package) = Default::default();
         }
     }
@@ -208,7 +208,8 @@ pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
         job.volume.clone_from(&instance.volume);
     }
     let is_pending = |other: &Task| other.phase() == TaskPhase::Pending;
-    if let Some(rollout) = job.rollout.as_mut().filter(|_| task::is_ended(task))
+    if task::is_ended(task)
+        && let Some(rollout) = job.rollout.as_mut()
         && (apply.has(format::RELEASES)
             || instance.retired_ms > 0 && in_place(&apply.rows, &task.job, instance.place)?.iter().any(is_pending))
     {
@@ -348,8 +349,9 @@ pub(crate) fn keep_room(apply: &mut Apply<'_>, task: &mut Task, exit: &Exit) -> 
         matches!(exit.reason(), Reason::Exited | Reason::TimedOut | Reason::Unhealthy | Reason::NotStarted);
     let is_worth = has_volume(task) || is_failure && Cause::of_exit(exit) != Some(Cause::PortTaken);
     let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
-    if apply.has(format::ROLLOUTS) && is_worth && room::hold(apply, NodeId(worker), task, None)? {
-        task.instance.iter_mut().for_each(|instance| instance.reserved_on = worker);
+    let is_held = apply.has(format::ROLLOUTS) && is_worth && room::hold(apply, NodeId(worker), task, None)?;
+    if is_held && let Some(instance) = &mut task.instance {
+        instance.reserved_on = worker;
     }
     Ok(())
 }

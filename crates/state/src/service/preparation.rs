@@ -19,9 +19,11 @@ pub fn all(rows: &impl Read, job: &Job) -> Result<Vec<Task>, Fault> {
 
 /// The caller writes the job's row.
 pub(super) fn begin(apply: &mut Apply<'_>, job: &mut Job, wanted: &Preparation) -> Result<(), Fault> {
+    if job.stopped || !task::may_create(&apply.head) {
+        return Ok(());
+    }
     let spec = job::version(&apply.rows, &job.name, if wanted.is_good { job.good_version } else { job.version })?;
-    let step = spec.and_then(|spec| spec.steps.into_iter().next());
-    let Some(step) = step.filter(|_| !job.stopped && task::may_create(&apply.head)) else { return Ok(()) };
+    let Some(step) = spec.and_then(|spec| spec.steps.into_iter().next()) else { return Ok(()) };
     let TaskOptions { package, run_as, .. } = step.options.unwrap_or_default();
     let name = format!("{}/prepare-{}", job.name, wanted.worker);
     let text = format!("{name} fetches the files of an instance before its predecessor is stopped");

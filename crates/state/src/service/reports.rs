@@ -34,13 +34,16 @@ pub(crate) fn report_health(
             set_health(apply, task, id, change.healthy, &change.trouble)?;
         }
     }
-    let has_templates = apply.has(format::ROLLOUTS);
-    for change in report.templates.iter().take(HEALTH_CHANGES_MAX).filter(|_| has_templates) {
+    // Earlier formats store neither the status of templates nor progress.
+    if !apply.has(format::ROLLOUTS) {
+        return Ok(Ok(v1::ReportHealthReply {}));
+    }
+    for change in report.templates.iter().take(HEALTH_CHANGES_MAX) {
         if let Some(task) = running(apply, change.task, change.token)? {
             set_templates(apply, task, change.status.clone().unwrap_or_default())?;
         }
     }
-    for progress in report.progress.iter().take(HEALTH_CHANGES_MAX).filter(|_| has_templates) {
+    for progress in report.progress.iter().take(HEALTH_CHANGES_MAX) {
         set_progress(apply, progress)?;
     }
     Ok(Ok(v1::ReportHealthReply {}))
@@ -74,10 +77,8 @@ fn set_health(apply: &mut Apply<'_>, mut task: Task, on: NodeId, is_healthy: boo
     instance.healthy = is_healthy;
     instance.health_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
     instance.trouble = trouble.into();
-    let (kind, why) = match is_healthy {
-        true => ("healthy", String::new()),
-        false => ("unhealthy", format!(": {}", instance.trouble)),
-    };
+    let (kind, why) =
+        if is_healthy { ("healthy", String::new()) } else { ("unhealthy", format!(": {}", instance.trouble)) };
     let text = format!("{} on worker {}{why}", name(&task), event::worker_title(apply, on)?);
     note(apply, &task, kind, text)?;
     write(apply, &task)

@@ -21,9 +21,10 @@ pub(super) fn keep(apply: &mut Apply<'_>, old: &Task, new: &Task, next: u64) -> 
 pub(crate) fn widen(apply: &mut Apply<'_>, new: &Task, id: u64) -> Result<(), Fault> {
     let place = new.instance.as_ref().map(|instance| instance.place);
     let is_own = |it: &RollbackReserve| it.job == new.job && Some(it.place) == place && it.volume.is_empty();
-    match worker::find(&apply.rows, NodeId(id))?.is_some_and(|row| row.rollback_reserves.iter().any(is_own)) {
-        true => set(apply, new, id, &Task::default()),
-        false => Ok(()),
+    if worker::find(&apply.rows, NodeId(id))?.is_some_and(|row| row.rollback_reserves.iter().any(is_own)) {
+        set(apply, new, id, &Task::default())
+    } else {
+        Ok(())
     }
 }
 

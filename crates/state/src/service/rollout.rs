@@ -62,7 +62,8 @@ pub(crate) fn on_started(
     let now = apply.head.cluster_time_ms;
     let is_interrupted = |hook: &Task| hook.stop_wanted && !task::is_ended(hook) && apply.has(format::RELEASES);
     let interrupted = hook(&apply.rows, job)?.filter(is_interrupted).map(|hook| hook.id);
-    let rollout = match job.rollout.clone().filter(|_| is_continued) {
+    let under_way = if is_continued { job.rollout.clone() } else { None };
+    let rollout = match under_way {
         // Putting a version again retries its hook.
         Some(rollout) if !rollout.hook_error.is_empty() || Some(rollout.hook) == interrupted => {
             Rollout { progress_ms: now, hook: 0, hook_error: String::new(), is_cold, ..rollout }
@@ -77,11 +78,12 @@ pub(crate) fn on_started(
         None => {
             let hook_succeeded = hook_command(spec).is_empty();
             // The last good version lacks a count that was set since, until all of that has been healthy.
-            let counted = before.zip(good.as_ref()).filter(|_| apply.has(format::RELEASES));
-            let count_before = counted.and_then(|(before, good)| match is_alike(before, good) {
-                true => before.service.as_ref().map(|service| service.count),
-                false => Some(release::rollback_count(job, before, good)),
-            });
+            let count_before = match (before, &good) {
+                _ if !apply.has(format::RELEASES) => None,
+                (Some(before), Some(good)) if is_alike(before, good) => before.service.as_ref().map(|it| it.count),
+                (Some(before), Some(good)) => Some(release::rollback_count(job, before, good)),
+                _ => None,
+            };
             Rollout { is_promoted: false, hook_succeeded, is_cold, count_before, ..unguarded(apply, spec) }
         }
     };
@@ -119,7 +121,8 @@ pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fau
         task::forget(apply, TaskId(earlier.id))?;
     }
     let step = spec.steps.first().cloned().unwrap_or_default();
-    let (task, options) = (step.task.unwrap_or_default(), step.options.unwrap_or_default());
+    let task = step.task.unwrap_or_default();
+    let options = step.options.unwrap_or_default();
     let wanted = task.resources.unwrap_or_default();
     let resources = Some(Resources {
         cpu_milli: wanted.cpu_milli.min(HOOK_RESOURCES.cpu_milli),
@@ -127,11 +130,14 @@ pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fau
         ..HOOK_RESOURCES
     });
     let own_timeout = spec.service.iter().flat_map(|it| &it.update).map(|it| it.before_timeout_ms).find(|it| *it > 0);
-    let (name, timeout_ms) = (format!("{}/before", job.name), own_timeout.unwrap_or(task.timeout_ms));
+    let name = format!("{}/before", job.name);
+    let timeout_ms = own_timeout.unwrap_or(task.timeout_ms);
     let task = TaskSpec { name, command: hook_command(&spec).into(), resources, timeout_ms, ..task };
     let ports = options.ports.iter().map(|port| Port { number: 0, ..port.clone() }).collect();
     let mut package = options.package.clone();
-    package.iter_mut().for_each(|package| package.mounts.retain(|mount| !options.volumes.contains(&mount.name)));
+    if let Some(package) = &mut package {
+        package.mounts.retain(|mount| !options.volumes.contains(&mount.name));
+    }
     // The instances may have taken all counted resources, and all workers that an anti-affinity allows.
     let scheduling = options.scheduling.clone();
     let scheduling =
@@ -184,7 +190,9 @@ pub(crate) fn on_hook_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fa
     };
     let text = format!("{}/before {}", job.name, how.trim_end_matches(": "));
     // A newer version has waited for this end, too.
-    job.rollout.iter_mut().for_each(|rollout| rollout.progress_ms = apply.head.cluster_time_ms);
+    if let Some(rollout) = &mut job.rollout {
+        rollout.progress_ms = apply.head.cluster_time_ms;
+    }
     if let Some(rollout) = job.rollout.as_mut().filter(|rollout| rollout.hook == task.id) {
         rollout.hook_succeeded = has_succeeded;
         rollout.hook_error = if has_succeeded { String::new() } else { text.clone() };
@@ -229,7 +237,9 @@ pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Faul
 pub(crate) fn rollback_target(rows: &impl Read, job: &Job, from: &JobSpec) -> Result<Option<JobSpec>, Fault> {
     let Some(mut spec) = job::version(rows, &job.name, job.good_version)? else { return Ok(None) };
     let count = release::rollback_count(job, from, &spec);
-    spec.service.iter_mut().for_each(|service| service.count = count);
+    if let Some(service) = &mut spec.service {
+        service.count = count;
+    }
     Ok(Some(JobSpec { folder: from.folder.clone(), ..spec }))
 }
 

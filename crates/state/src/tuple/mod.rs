@@ -61,7 +61,8 @@ fn after(now: u64, millis: u64) -> u64 {
 
 pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeTuples, user: &str) -> Result<TupleReply, NoAnswer> {
     check(request)?;
-    let (space, change) = (&request.space, request.change.as_ref().expect("it was checked"));
+    let space = &request.space;
+    let change = request.change.as_ref().expect("it was checked");
     let rights = apply.auth.rights(user)?;
     rights.write(&path(space), b"")?;
     if !matches!(change, Change::Write(_)) {
@@ -99,7 +100,8 @@ fn write(
     new: &WriteTuple,
     replaces: Option<(&str, &Tuple)>,
 ) -> Result<Tuple, NoAnswer> {
-    let (row, all) = (rows::space(&apply.head, &apply.rows, space)?, counters(&apply.head));
+    let row = rows::space(&apply.head, &apply.rows, space)?;
+    let all = counters(&apply.head);
     let bytes = pattern::bytes(&new.fields);
     let freed = replaces.map_or(0, |(_, old)| pattern::bytes(&old.fields));
     let here = u64::from(replaces.is_some_and(|(from, _)| from == space));
@@ -127,10 +129,14 @@ fn take(
     wanted: &TakeTuple,
     limit: Option<&TakeTupleWithLimit>,
 ) -> Result<Option<Tuple>, NoAnswer> {
-    let (now, mut found) = (apply.head.cluster_time_ms, None);
+    let now = apply.head.cluster_time_ms;
+    let mut found = None;
     rows::each_match(&apply.rows, (space, &wanted.pattern), wanted.from, |tuple| {
-        found = Some(tuple).filter(|tuple| is_available(tuple, now));
-        if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if !is_available(&tuple, now) {
+            return ControlFlow::Continue(());
+        }
+        found = Some(tuple);
+        ControlFlow::Break(())
     })?;
     let Some(before) = found else { return Ok(None) };
     if let Some(limit) = limit.filter(|limit| before.deliveries >= limit.deliveries_max) {
@@ -182,11 +188,10 @@ pub(crate) fn expire(apply: &mut Apply<'_>) -> Result<ExpireTuplesReply, Fault> 
     let now = apply.head.cluster_time_ms;
     for (space, id) in rows::due(&apply.rows, now, EXPIRE_TUPLES_MAX)? {
         let tuple = rows::find(&apply.rows, &space, id)?.ok_or_else(|| Fault::new("a deadline has no tuple"))?;
-        match has_expired(&tuple, now) {
-            true => rows::remove(apply, &space, &tuple)?,
-            false => {
-                rows::update(apply, &space, &tuple, &Tuple { held_until_ms: 0, is_delayed: false, ..tuple.clone() })?
-            }
+        if has_expired(&tuple, now) {
+            rows::remove(apply, &space, &tuple)?
+        } else {
+            rows::update(apply, &space, &tuple, &Tuple { held_until_ms: 0, is_delayed: false, ..tuple.clone() })?
         }
     }
     Ok(ExpireTuplesReply {})
@@ -222,13 +227,16 @@ pub fn find(
 }
 
 fn follow(head: &Head, rows: &impl Read, asked: &FindTuples) -> Result<FindTuplesReply, NoAnswer> {
-    let (space, written) = (&asked.space, counters(head).written);
+    let space = &asked.space;
+    let written = counters(head).written;
     let after = asked.after.unwrap_or(written);
     if after < rows::space(head, rows, space)?.forgotten || after > written {
         let why = format!("the subscription to {space} cannot resume after tuple {after}: tuples may have been missed");
         return Err(Reject::Conflict(why).into());
     }
-    let (mut reply, mut seen, mut bytes) = (FindTuplesReply { cursor: written, ..Default::default() }, 0, 0);
+    let mut reply = FindTuplesReply { cursor: written, ..Default::default() };
+    let mut seen = 0;
+    let mut bytes = 0;
     rows::each_row(rows, space, after + 1, |tuple| {
         if seen >= PAGE_ROWS || bytes >= PAGE_BYTES {
             reply.cursor = tuple.id - 1;

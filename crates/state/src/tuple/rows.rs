@@ -120,7 +120,8 @@ fn change_space(apply: &mut Apply<'_>, name: &str, change: impl FnOnce(&mut Tupl
 
 /// Adds a tuple, and returns its id.
 pub(super) fn insert(apply: &mut Apply<'_>, space: &str, mut tuple: Tuple) -> Result<u64, Fault> {
-    let (bytes, counters) = (pattern::bytes(&tuple.fields), counters_mut(apply));
+    let bytes = pattern::bytes(&tuple.fields);
+    let counters = counters_mut(apply);
     counters.written += 1;
     counters.bytes += bytes;
     tuple.id = counters.written;
@@ -153,7 +154,8 @@ pub(super) fn remove(apply: &mut Apply<'_>, space: &str, tuple: &Tuple) -> Resul
         TUPLE_MATCHES.remove(&mut apply.rows, key)?;
     }
     update(apply, space, tuple, &Tuple { is_removed: true, ..tuple.clone() })?;
-    let (bytes, counted) = (pattern::bytes(&tuple.fields), counters_mut(apply));
+    let bytes = pattern::bytes(&tuple.fields);
+    let counted = counters_mut(apply);
     counted.bytes -= bytes;
     counted.removed += 1;
     counted.removed_bytes += bytes;
@@ -227,11 +229,17 @@ pub(crate) fn on_restored(head: &mut Head, rows: &mut Rows<'_>, random: Option<u
     let renumbers = random.is_some();
     let counters = head.tuples.get_or_insert_default();
     let mut lowest = counters.written + 1;
-    for row in spaces(rows)?.iter().filter(|_| renumbers) {
-        each_row(rows, &row.name, 0, |tuple| {
-            lowest = if tuple.is_removed { lowest } else { lowest.min(tuple.id) };
-            if tuple.is_removed { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
+    if renumbers {
+        for row in spaces(rows)? {
+            // The first live tuple of a space has its lowest id.
+            each_row(rows, &row.name, 0, |tuple| {
+                if tuple.is_removed {
+                    return ControlFlow::Continue(());
+                }
+                lowest = lowest.min(tuple.id);
+                ControlFlow::Break(())
+            })?;
+        }
     }
     let skipped =
         TOKENS_BEYOND_A_COPY + counters.written + 1 - lowest + random.unwrap_or(0) % (TOKENS_BEYOND_A_COPY * 16);
@@ -241,7 +249,9 @@ pub(crate) fn on_restored(head: &mut Head, rows: &mut Rows<'_>, random: Option<u
         let space = &row.name;
         let mut ids = Vec::new();
         each_row(rows, space, 0, |tuple| {
-            ids.extend((renumbers && !tuple.is_removed).then_some(tuple.id));
+            if renumbers && !tuple.is_removed {
+                ids.push(tuple.id);
+            }
             ControlFlow::Continue(())
         })?;
         for id in ids {

@@ -119,7 +119,8 @@ pub(super) fn note_ordered(apply: &mut Apply<'_>, before: &Volume, now: &Volume)
         let target = order.filter(|order| order.verb() == Verb::Move).map(|order| order.to);
         order.map(|_| volume.home).into_iter().chain(target).collect()
     };
-    let (were, are) = (concerned(before), concerned(now));
+    let were = concerned(before);
+    let are = concerned(now);
     for worker in were.difference(&are) {
         change_work(apply, *worker, |work| work.ordered.retain(|name| *name != now.name))?;
     }
@@ -195,7 +196,8 @@ fn may_be_last(apply: &Apply<'_>, volume: &Volume, copy: &VolumeCopy) -> Result<
 
 /// Applies an operator's decision about a copy.
 pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<Result<DecideCopyReply, Reject>, Fault> {
-    let (worker, copy) = (request.worker, request.copy.clone().unwrap_or_default());
+    let worker = request.worker;
+    let copy = request.copy.clone().unwrap_or_default();
     if let Err(reject) = check_name(&copy.name) {
         return Ok(Err(reject));
     }
@@ -269,7 +271,9 @@ pub(crate) fn report(
         let Some(mut volume) = find(&apply.rows, &one.name)? else { continue };
         let known = volume.manifest.as_ref().map_or(0, |manifest| manifest.revision);
         let is_current = |manifest: &&Manifest| (manifest.generation, manifest.revision) >= (volume.generation, known);
-        if let Some(manifest) = one.manifest.as_ref().filter(is_current).filter(|_| worker == volume.home) {
+        if worker == volume.home
+            && let Some(manifest) = one.manifest.as_ref().filter(is_current)
+        {
             volume.generation = manifest.generation;
             volume.is_made = true;
             volume.manifest = Some(manifest.clone());

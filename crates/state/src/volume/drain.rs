@@ -42,7 +42,9 @@ fn departs(rows: &impl Read, volume: &Volume) -> Result<bool, Fault> {
 fn on_worker(rows: &impl Read, id: u64) -> Result<Vec<Volume>, Fault> {
     let mut volumes = Vec::new();
     for volume in all(rows)?.into_iter().filter(|volume| volume.home == id) {
-        volumes.extend(departs(rows, &volume)?.then_some(volume));
+        if departs(rows, &volume)? {
+            volumes.push(volume);
+        }
     }
     Ok(volumes)
 }
@@ -85,10 +87,12 @@ fn busy_place(at: &At<'_, impl Read>, volume: &Volume) -> Result<Option<String>,
         .collect();
     let is_busy =
         |place: &u32| *place != own && since.get(place).is_none_or(|at_ms| ClusterTime(*at_ms) + min_healthy > at.now);
+    // An instance that is down already loses nothing by its move.
+    if !since.contains_key(&own) {
+        return Ok(None);
+    }
     let last = (0..service.count).filter(is_busy).nth(update.parallel.max(1) as usize - 1);
-    Ok(last
-        .filter(|_| since.contains_key(&own))
-        .map(|place| format!("it waits until {}/{place} has been healthy for min_healthy", job.name)))
+    Ok(last.map(|place| format!("it waits until {}/{place} has been healthy for min_healthy", job.name)))
 }
 
 fn is_ready(departure: &Departure) -> bool {
@@ -97,7 +101,8 @@ fn is_ready(departure: &Departure) -> bool {
 
 /// The move that a worker's drain orders next, if one is due.
 pub fn next(rows: &impl Read, worker: &Worker, now: ClusterTime) -> Result<Option<OrderVolume>, Fault> {
-    let (at, volumes) = (At { rows, now, has_moves: true }, on_worker(rows, worker.id)?);
+    let at = At { rows, now, has_moves: true };
+    let volumes = on_worker(rows, worker.id)?;
     if volumes.iter().any(is_moving) {
         return Ok(None);
     }

@@ -72,10 +72,10 @@ pub(crate) fn all(rows: &impl Read) -> Result<Vec<Volume>, Fault> {
 }
 
 fn of_task(rows: &impl Read, task: &Task) -> Result<Option<Volume>, Fault> {
-    task.instance
-        .as_ref()
-        .filter(|_| service::has_volume(task))
-        .map_or(Ok(None), |instance| find(rows, &instance.volume))
+    match &task.instance {
+        Some(instance) if service::has_volume(task) => find(rows, &instance.volume),
+        _ => Ok(None),
+    }
 }
 
 /// Whether the volume exists, or may, and its home has left the cluster.
@@ -245,7 +245,8 @@ pub(crate) fn on_removing(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault>
 
 /// Deletes the volume of a removed VM.
 pub(crate) fn on_removed(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
-    find(&apply.rows, &job.volume)?.map_or(Ok(()), |volume| bury(apply, volume))
+    let Some(volume) = find(&apply.rows, &job.volume)? else { return Ok(()) };
+    bury(apply, volume)
 }
 
 /// Replaces a row by one that says "deleted".
@@ -294,6 +295,8 @@ pub(crate) fn on_attempt_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(),
     let Some(mut volume) = of_task(&apply.rows, task)? else { return Ok(()) };
     volume.attempt = 0;
     // A move counts its time without progress from the power-off.
-    volume.orders.iter_mut().for_each(|order| order.progress_ms = apply.head.cluster_time_ms);
+    for order in &mut volume.orders {
+        order.progress_ms = apply.head.cluster_time_ms;
+    }
     settle(apply, volume)
 }

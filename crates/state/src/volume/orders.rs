@@ -36,7 +36,8 @@ pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Resu
     let VolumeOrder { id, verb, snapshot, disk_only, to, suspends, is_of_drain, .. } =
         request.order.clone().unwrap_or_default();
     let mut order = VolumeOrder { id, verb, snapshot, disk_only, to, suspends, is_of_drain, ..VolumeOrder::default() };
-    let (name, has_moves) = (&request.job, apply.has(format::MOVES));
+    let name = &request.job;
+    let has_moves = apply.has(format::MOVES);
     if order.verb() == Verb::CancelMove && !has_moves {
         return Ok(invalid("verb", format!("{verb}; a client cannot order that")));
     }
@@ -86,7 +87,8 @@ pub(super) fn admit(
     volume: &Volume,
     order: &mut VolumeOrder,
 ) -> Result<Result<(), String>, Fault> {
-    let (home, row) = (volume.home, worker::find(at.rows, NodeId(volume.home))?);
+    let home = volume.home;
+    let row = worker::find(at.rows, NodeId(volume.home))?;
     let needs_shim = volume.attempt > 0 && (order.is_for_shim() || order.suspends);
     let why = if volume.deletes_up_to.is_some() {
         "it is being deleted".into()
@@ -171,7 +173,7 @@ pub(super) fn advance(apply: &mut Apply<'_>, volume: &mut Volume) -> Result<(), 
         order.shape = allocation::shape(&apply.rows, &spec)?;
         order.token = draw_token(apply);
         order.progress_ms = apply.head.cluster_time_ms;
-        if let Some(task) = running(&apply.rows, volume)?.filter(|_| is_move) {
+        if is_move && let Some(task) = running(&apply.rows, volume)? {
             let _ = task::stop(apply, TaskId(task.id))?;
         }
     }

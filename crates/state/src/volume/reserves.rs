@@ -58,7 +58,7 @@ pub(super) fn keep(apply: &mut Apply<'_>, volume: &Volume, before: &[u64]) -> Re
     };
     for id in before.iter().chain(&wanted) {
         let Some(mut row) = worker::find(&apply.rows, NodeId(*id))? else { continue };
-        let reserve = Some(&reserve).filter(|_| wanted.contains(id));
+        let reserve = if wanted.contains(id) { Some(&reserve) } else { None };
         if row.rollback_reserves.iter().find(|other| other.volume == volume.name) != reserve {
             row.rollback_reserves.retain(|other| other.volume != volume.name);
             row.rollback_reserves.extend(reserve.cloned());

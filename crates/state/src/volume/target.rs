@@ -44,7 +44,9 @@ pub(super) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
     if volume.place.is_some() && spec.service.as_ref().is_some_and(|service| service.on_all_workers) {
         return Ok(Err("its job has count = \"all\", so the volume belongs to its worker".into()));
     }
-    let task = reserves::instance(rows, &job.filter(|_| at.has_moves).unwrap_or_default(), &spec)?;
+    // Earlier formats do not provide for a rollback, as if the job had no good version.
+    let job = if at.has_moves { job.unwrap_or_default() } else { Job::default() };
+    let task = reserves::instance(rows, &job, &spec)?;
     let copies = copies::of_volume(rows, &volume.name)?;
     let used = volume.manifest.as_ref().map_or(0, |manifest| manifest.used_bytes);
     let members = worker::of_members(rows)?;
@@ -54,7 +56,9 @@ pub(super) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
     let is_own = |job: &str| namespace::qualify(namespace::of(&spec.name), job) == spec.name;
     let apart = scheduling::of(&task).affinities.iter().filter(|rule| rule.is_required() && is_own(&rule.job));
     let located = || siblings.iter().map(|id| (*id, true));
-    neighbours.extend(apart.filter(|_| !siblings.is_empty()).map(|rule| Near::new(rule, located(), member)));
+    if !siblings.is_empty() {
+        neighbours.extend(apart.map(|rule| Near::new(rule, located(), member)));
+    }
     let level = level(volume).max(if at.has_moves { task::understanding(task.options.as_ref()) } else { 0 });
     let lacks = |worker: &Worker| {
         let free = worker.capacity.unwrap_or_default().disk_bytes;
@@ -88,7 +92,7 @@ pub(super) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
     reserve_for_others(rows, volume, &mut workers)?;
     let spread = spec.service.as_ref().map_or("", |service| &service.spread);
     let rank = |worker: &&Worker| {
-        let zone = |worker| scheduling::label(worker, spread).filter(|_| !spread.is_empty());
+        let zone = |worker| if spread.is_empty() { None } else { scheduling::label(worker, spread) };
         let in_zone = siblings.iter().filter_map(|id| member(*id)).filter(|other| zone(other) == zone(worker)).count();
         let on_worker = siblings.iter().filter(|id| **id == worker.id).count();
         (Reverse((in_zone, on_worker)), worker::remaining(worker).memory_bytes)
@@ -105,7 +109,10 @@ pub(super) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
 
 /// Where the volumes of the service's other instances are, or are going.
 fn siblings(rows: &impl Read, volume: &Volume, spec: &JobSpec) -> Result<Vec<u64>, Fault> {
-    let count = spec.service.as_ref().filter(|_| volume.place.is_some()).map_or(0, |service| service.count);
+    let count = match &spec.service {
+        Some(service) if volume.place.is_some() => service.count,
+        _ => 0,
+    };
     let others = places::of_job(rows, &volume.job)?.into_iter();
     let others = others.filter(|other| other.name != volume.name && other.place.is_some_and(|place| place < count));
     Ok(others.map(|other| destination(&other).unwrap_or(other.home)).filter(|id| *id > 0).collect())
@@ -117,10 +124,13 @@ fn siblings(rows: &impl Read, volume: &Volume, spec: &JobSpec) -> Result<Vec<u64
 fn reserve_for_others(rows: &impl Read, volume: &Volume, workers: &mut [Worker]) -> Result<(), Fault> {
     let is_of_service = volume.place.is_some();
     for other in all(rows)?.into_iter().filter(|other| !other.is_deleted && other.name != volume.name) {
-        let (home, runs) =
-            (destination(&other).unwrap_or(other.home), destination(&other).is_none() && other.attempt > 0);
+        let home = destination(&other).unwrap_or(other.home);
+        let runs = destination(&other).is_none() && other.attempt > 0;
         let is_unreserved = |worker: &&mut Worker| worker.id == home && !other.reserves_on.contains(&home);
-        let Some(worker) = workers.iter_mut().find(is_unreserved).filter(|_| is_of_service || !runs) else { continue };
+        if runs && !is_of_service {
+            continue;
+        }
+        let Some(worker) = workers.iter_mut().find(is_unreserved) else { continue };
         let counts = |job: &Job| !job.stopped || is_of_service && job.name == volume.job;
         let Some(job) = job::find(rows, &other.job)?.filter(counts) else { continue };
         let spec = job::spec(rows, &job)?;
@@ -132,7 +142,9 @@ fn reserve_for_others(rows: &impl Read, volume: &Volume, workers: &mut [Worker])
         let instances = if runs { service::in_place(rows, &job.name, other.place.unwrap_or(0))? } else { Vec::new() };
         let has = instances.iter().find(|it| task::current(it).is_some()).map(task::wanted).unwrap_or_default();
         let Resources { cpu_milli, memory_bytes, .. } = room::minus(task::wanted(&largest), has);
-        worker.ports.extend(task::fixed_ports(&newest).filter(|_| is_of_service));
+        if is_of_service {
+            worker.ports.extend(task::fixed_ports(&newest));
+        }
         let used = worker.used.get_or_insert_default();
         used.cpu_milli = used.cpu_milli.saturating_add(cpu_milli);
         used.memory_bytes = used.memory_bytes.saturating_add(memory_bytes);

@@ -21,7 +21,8 @@ const TRACE_BYTES_MAX: usize = 55;
 
 /// Applies a user's command.
 pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeRun, user: &str) -> Answer {
-    let (workflow, id) = (&*change.workflow, &*change.id);
+    let workflow = &*change.workflow;
+    let id = &*change.id;
     let has_trace = is_durable(apply) && change.trace.len() <= TRACE_BYTES_MAX;
     let trace = if has_trace { change.trace.clone() } else { String::new() };
     let new = Run { workflow: workflow.into(), id: id.into(), key: change.key.clone(), trace, ..Run::default() };
@@ -51,13 +52,15 @@ fn may_deploy(apply: &Apply<'_>, user: &str, service: &str) -> Result<bool, Faul
 /// Starts a run, or returns the existing one if this is a retry of its start. `new` has what the starter knows: name,
 /// key, and who waits for it.
 pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Answer {
-    let (workflow, id) = (&new.workflow, &new.id);
+    let workflow = &new.workflow;
+    let id = &new.id;
     if let Some(run) = find(&apply.rows, workflow, id)? {
         let first = RUN_ENTRIES.get(&apply.rows, EntryKey { run: run.number, position: 0 })?;
         let is_awaited = new.parent.is_some() || new.job.is_some();
-        let is_same = match is_awaited {
-            true => new.parent.is_some() && run.parent == new.parent,
-            false => run.generation > 0 || first.is_some_and(|first| first.value == input),
+        let is_same = if is_awaited {
+            new.parent.is_some() && run.parent == new.parent
+        } else {
+            run.generation > 0 || first.is_some_and(|first| first.value == input)
         };
         if is_same {
             return Ok(Ok(ChangeRunReply { number: run.number, ..ChangeRunReply::default() }));

@@ -40,7 +40,9 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     let is_durable = check.head.format >= format::DURABLE_RUNS;
     let mut numbers = BTreeSet::new();
     let mut workflows = BTreeMap::<String, WorkflowRow>::new();
-    let (mut ended, mut calls_ended, mut bytes) = (0, 0, 0);
+    let mut ended = 0;
+    let mut calls_ended = 0;
+    let mut bytes = 0;
     let count = check.each(RUNS, |check, _, run| {
         let key = &RunKey::of(&run);
         numbers.insert(run.number);
@@ -106,9 +108,10 @@ fn one_run(check: &mut Check<'_>, key: &RunKey, run: Run) -> Result<(), Fault> {
     }
     for pending in run.pending.iter().filter(|it| it.task > 0 && !is_ended(&run)) {
         let waiter = TaskWaiterKey { task: TaskId(pending.task), run: run.number, call: pending.call };
-        match is_live_task(check, pending.task)? {
-            true => check.expect(&TASK_WAITERS.at(waiter), key)?,
-            false => check.damaged(&run, format!("it waits for task {}, which is not running", pending.task)),
+        if is_live_task(check, pending.task)? {
+            check.expect(&TASK_WAITERS.at(waiter), key)?
+        } else {
+            check.damaged(&run, format!("it waits for task {}, which is not running", pending.task))
         }
     }
     if run.host > 0 && !RUN_HOSTS.contains(&check.rows, run.host)? {

@@ -426,6 +426,7 @@ pub(super) fn catch_up_on_tasks(apply: &mut Apply<'_>, run: &mut Run) -> Result<
 
 fn answer_task(apply: &mut Apply<'_>, run: &mut Run, call: u64, task: &Task) -> Result<(), Fault> {
     let is_cancelled = run.protocol > 0 && run.cancelled && task.phase() == TaskPhase::Stopped;
-    let (kind, value) = (Kind::Task.into(), result_of(task).into());
+    let kind = Kind::Task.into();
+    let value = result_of(task).into();
     append(apply, run, RunEntry { kind, call, value, is_cancelled, ..RunEntry::default() })
 }

@@ -203,14 +203,23 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
         return Ok(Err(reject));
     }
     apply.head.workflows += new;
-    serves.iter().filter(|_| member == 0).try_for_each(|served| settings::ensure(apply, &served.workflow))?;
-    for Served { workflow, .. } in serves.iter().filter(|_| is_counted) {
-        let owner = account::namespace_of(&apply.rows, workflow)?;
-        if owner == namespace::DEFAULT || namespace::find(&apply.rows, &owner)?.is_none() {
-            account::assign(apply, workflow, &namespace)?;
+    // A member's invoker serves deployments, whose names get their rows and accounts when they register.
+    if member == 0 {
+        for served in &serves {
+            settings::ensure(apply, &served.workflow)?;
         }
     }
-    let (id, label, renewed_ms) = (keep.id, keep.label.clone(), apply.head.cluster_time_ms);
+    if is_counted {
+        for Served { workflow, .. } in &serves {
+            let owner = account::namespace_of(&apply.rows, workflow)?;
+            if owner == namespace::DEFAULT || namespace::find(&apply.rows, &owner)?.is_none() {
+                account::assign(apply, workflow, &namespace)?;
+            }
+        }
+    }
+    let id = keep.id;
+    let label = keep.label.clone();
+    let renewed_ms = apply.head.cluster_time_ms;
     let host = RunHost {
         id,
         label,

@@ -191,7 +191,7 @@ fn append(apply: &mut Apply<'_>, run: &mut Run, entry: RunEntry) -> Result<(), F
 
 /// The start of a call that begins now; 0 in the formats that do not store it.
 fn began_ms(apply: &Apply<'_>) -> u64 {
-    calendar::now(&apply.head).filter(|_| is_durable(apply)).unwrap_or_default().0
+    if is_durable(apply) { calendar::now(&apply.head).unwrap_or_default().0 } else { 0 }
 }
 
 /// Milliseconds since the start of a call; 0 if that is not known.
@@ -220,7 +220,8 @@ fn count_journal(apply: &mut Apply<'_>, run: &Run, delta: Delta) -> Result<(), F
 /// Adds a result that comes from another run. It cannot wait, and a run may await a thousand, so one without space
 /// becomes an error.
 fn append_result(apply: &mut Apply<'_>, run: &mut Run, mut entry: RunEntry) -> Result<(), Fault> {
-    let (ceiling, bytes) = (Bounds::of(run, apply.head.format).ceiling(), entry.value.len() + entry.error.len());
+    let ceiling = Bounds::of(run, apply.head.format).ceiling();
+    let bytes = entry.value.len() + entry.error.len();
     if run.bytes >= ceiling && bytes > 0 && apply.has(format::CONTAINMENT) {
         entry.value.clear();
         entry.error = format!("a result of {bytes} bytes was dropped: the journal has over {ceiling} bytes");
@@ -301,7 +302,8 @@ fn clear_timers(apply: &mut Apply<'_>, run: &mut Run, first: u64) -> Result<(), 
 
 /// Ends a run, and tells the parent or the job that waits for it.
 fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -> Result<(), Fault> {
-    let (value, error) = (entry.value.clone(), entry.error.clone());
+    let value = entry.value.clone();
+    let error = entry.error.clone();
     append(apply, run, RunEntry { kind: run_entry::Kind::End.into(), ..entry.clone() })?;
     clear_timers(apply, run, 0)?;
     run.set_state(state);
@@ -330,7 +332,8 @@ fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: RunEntry) -
         // A parent that was reset has to ask again.
         let is_awaited = parent.call > 0 && waiting.children.len() < listed || !is_durable(apply);
         if waiting.generation == parent.generation && is_awaited {
-            let (kind, name) = (run_entry::Kind::Child.into(), child_call_name(&run.workflow, &run.id));
+            let kind = run_entry::Kind::Child.into();
+            let name = child_call_name(&run.workflow, &run.id);
             let is_cancelled = waiting.protocol > 0 && waiting.cancelled && state == RunState::Cancelled;
             let entry = RunEntry { kind, call: parent.call, name, value, error, is_cancelled, ..RunEntry::default() };
             append_result(apply, &mut waiting, entry)?;

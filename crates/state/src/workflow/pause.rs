@@ -69,9 +69,10 @@ pub(super) fn resume(apply: &mut Apply<'_>, run: &mut Run, deployment: Option<u3
 }
 
 fn why_inactive(run: &Run) -> Option<String> {
-    match is_ended(run) {
-        true => Some("has ended".into()),
-        false => (!object::is_admitted(run)).then(|| "has not begun: it waits for its time or its object".into()),
+    if is_ended(run) {
+        Some("has ended".into())
+    } else {
+        (!object::is_admitted(run)).then(|| "has not begun: it waits for its time or its object".into())
     }
 }
 
@@ -89,7 +90,9 @@ fn go_on(apply: &mut Apply<'_>, run: &mut Run) -> Result<bool, Fault> {
         object::wake(apply, run)?;
     }
     let has_failing_step = run.pending.iter().any(|step| step.retry_at_ms > super::began_ms(apply));
-    run.pending.iter_mut().for_each(|step| step.retry_at_ms = 0);
+    for step in &mut run.pending {
+        step.retry_at_ms = 0;
+    }
     if has_failing_step && run.host > 0 {
         host::fence(apply, run);
     }

@@ -85,7 +85,9 @@ pub(super) fn count_loss(apply: &Apply<'_>, run: &mut Run, host: &RunHost, is_lo
         return false;
     }
     run.losses += 1;
-    run.lost_hosts.extend((has_large_runs(apply) && host.protocol > 0).then_some(host.id));
+    if has_large_runs(apply) && host.protocol > 0 {
+        run.lost_hosts.push(host.id);
+    }
     let is_guilty = match host.protocol {
         0 => run.losses >= RUN_LOSSES_MAX,
         _ => run.strikes >= STRIKES_MAX || run.losses >= RUN_LOSSES_CEILING,

@@ -22,7 +22,8 @@ use crate::table::{Key, Proto, Range};
 /// # Errors
 /// The database failed.
 pub fn entries(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, Fault> {
-    let (mut found, mut bytes) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut bytes = 0;
     super::journal_from(run, from).each(rows, |entry| {
         bytes += entry.encoded_len();
         if !found.is_empty() && bytes > RUN_PAGE_BYTES {
@@ -87,7 +88,9 @@ pub fn list(head: &v1::Head, rows: &impl Read, asked: &v1::ListRuns) -> Result<v
     if let Some(after) = &asked.after {
         range = range.after(&RunKey::new(&after.workflow, &after.id));
     }
-    let (mut runs, mut scanned, mut next) = (Vec::new(), 0, None);
+    let mut runs = Vec::new();
+    let mut scanned = 0;
+    let mut next = None;
     let mut bytes = 0;
     range.each(rows, |run| {
         scanned += 1;

@@ -30,8 +30,10 @@ pub(crate) fn record(
     let Some(host) = host::find(&apply.rows, request.host)?.filter(|host| !host.gone && host.user == user) else {
         return Ok(Err(Reject::NotFound(format!("host {:016x}", request.host))));
     };
-    let mut names = request.records.iter().filter_map(|record| record.run.as_ref()).filter(|_| is_durable(apply));
-    if let Err(reject) = names.try_for_each(|name| host::check_permission(apply, user, &name.workflow)) {
+    let mut names = request.records.iter().filter_map(|record| record.run.as_ref());
+    if is_durable(apply)
+        && let Err(reject) = names.try_for_each(|name| host::check_permission(apply, user, &name.workflow))
+    {
         host::leave(apply, host, false)?;
         return Ok(Err(reject));
     }
@@ -65,7 +67,9 @@ pub(crate) fn record(
                 if let (Some(Said::Progress(progress)), RunState::Running) = (&record.kind, run.state()) {
                     let is_over =
                         !object::on_progress(apply, &run, record, progress)?.is_some_and(|it| is_current(&it));
-                    reply.fenced.extend(is_over.then_some(record.fence));
+                    if is_over {
+                        reply.fenced.push(record.fence);
+                    }
                 }
             }
             Some(run) => {
@@ -100,7 +104,9 @@ fn refusal(apply: &Apply<'_>, run: &Run, host: &RunHost) -> Result<Option<String
 
 /// The entry that answers a record's call.
 pub(super) fn entry(record: &RunRecord, kind: Kind, value: &[u8], error: &str) -> RunEntry {
-    let (call, name, value) = (record.call, record.name.clone(), Bytes::copy_from_slice(value));
+    let call = record.call;
+    let name = record.name.clone();
+    let value = Bytes::copy_from_slice(value);
     RunEntry { kind: kind.into(), call, name, value, error: short(error), ..RunEntry::default() }
 }
 
@@ -118,9 +124,13 @@ fn apply_record(
     }
     if !is_status {
         (run.waits_for, run.idle) = Default::default();
-        run.invocation.iter_mut().for_each(|it| it.is_pinned = true);
+        if let Some(it) = &mut run.invocation {
+            it.is_pinned = true;
+        }
     }
-    if if host.protocol > 0 { record.is_cleared } else { !is_status } {
+    // A host of protocol 0 does not report that a suspect's steps have returned, so any progress counts as that.
+    let is_cleared = if host.protocol > 0 { record.is_cleared } else { !is_status };
+    if is_cleared {
         quarantine::clear(run);
     }
     let unknown = || Fault::new("the log holds a record that this version does not know; upgrade this member");
@@ -179,7 +189,10 @@ fn apply_record(
             host::place(apply, run)?;
         }
     }
-    if let Some(why) = fullness(apply, run).filter(|_| run.state() == RunState::Running && !object::is_deployed(run)) {
+    if run.state() == RunState::Running
+        && !object::is_deployed(run)
+        && let Some(why) = fullness(apply, run)
+    {
         let why = format!("its journal has {why}: have its code use run.restart(input)");
         if run.has_large_limits && run.invocation.is_some() {
             return object::fail_at_limit(apply, run, &why);
@@ -218,9 +231,10 @@ fn abandon(apply: &mut Apply<'_>, run: &mut Run, call: u64) -> Result<(), Fault>
 /// of other runs cannot fill.
 pub(super) fn fullness(apply: &Apply<'_>, run: &Run) -> Option<String> {
     let most = Bounds::of(run, apply.head.format);
-    let (entries, bytes) = match run.cancelled && has_large_runs(apply) {
-        true => (most.entries * 9 / 4, most.ceiling() + most.bytes / 4),
-        false => (most.entries, most.bytes),
+    let (entries, bytes) = if run.cancelled && has_large_runs(apply) {
+        (most.entries * 9 / 4, most.ceiling() + most.bytes / 4)
+    } else {
+        (most.entries, most.bytes)
     };
     (run.entries >= entries || run.bytes >= bytes)
         .then(|| format!("{} entries and {} bytes, at most {entries} and {bytes}", run.entries, run.bytes))
@@ -236,7 +250,9 @@ fn note_failure(apply: &Apply<'_>, run: &mut Run, record: &RunRecord, failed: &v
     run.trouble = short(&failed.error);
     let is_known = run.pending.iter().any(|pending| pending.call == record.call);
     if is_known || count_pending(run, Kind::Step) < RUN_CHILDREN_MAX {
-        let (call, kind, name) = (record.call, Kind::Step.into(), record.name.clone());
+        let call = record.call;
+        let kind = Kind::Step.into();
+        let name = record.name.clone();
         set_pending(
             run,
             PendingCall {
@@ -314,7 +330,11 @@ fn restart(apply: &mut Apply<'_>, run: &mut Run, end: &RunEnd) -> Result<(), Fau
         run.cancelled = unused.iter().any(|entry| entry.kind() == Kind::Cancel);
         (run.fence, run.protocol, run.settled, run.signals_set_aside, run.pending, run.trouble) = Default::default();
         quarantine::clear(run);
-        run.version = host::newest(apply, &run.workflow)?.filter(|_| end.upgrade).unwrap_or(run.version);
+        if end.upgrade
+            && let Some(newest) = host::newest(apply, &run.workflow)?
+        {
+            run.version = newest;
+        }
     } else {
         run.children.clear();
     }

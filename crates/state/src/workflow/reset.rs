@@ -43,7 +43,9 @@ pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetR
         || pending_calls(&run).any(|it| it.call == first);
     let kept = kept(entries, first, is_known);
     clear(apply, &mut run)?;
-    kept.iter().try_for_each(|entry| store(apply, &mut run, entry))?;
+    for entry in &kept {
+        store(apply, &mut run, entry)?;
+    }
     clear_timers(apply, &mut run, first)?;
     let tasks: Vec<_> = run.pending.extract_if(.., |pending| pending.call >= first).filter(|it| it.task > 0).collect();
     if first == 1 && run.protocol == 0 && (run.host == 0 || is_ended(&run)) {
@@ -117,7 +119,9 @@ fn kept(mut entries: Vec<RunEntry>, first: u64, is_known: bool) -> Vec<RunEntry>
 fn detach_children(apply: &mut Apply<'_>, run: &Run, first: u64) -> Result<(), Fault> {
     for key in overflow::children(&apply.rows, run, usize::MAX)? {
         let Some(mut child) = take(apply, &key)? else { continue };
-        child.parent.iter_mut().filter(|parent| parent.call >= first).for_each(|parent| parent.call = 0);
+        for parent in child.parent.iter_mut().filter(|parent| parent.call >= first) {
+            parent.call = 0;
+        }
         put(apply, &mut child)?;
     }
     Ok(())

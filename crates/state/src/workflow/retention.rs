@@ -152,7 +152,8 @@ pub(super) fn forget(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault>
 
 fn forget_of(apply: &mut Apply<'_>, ends: RunsByTime, most: usize) -> Result<usize, Fault> {
     let now = calendar::now(&apply.head).unwrap_or_default();
-    let (mut handled, mut rows) = (0, 0);
+    let mut handled = 0;
+    let mut rows = 0;
     while handled < most
         && let Some(oldest) = ends.all().first(&apply.rows)?
     {

@@ -141,7 +141,8 @@ fn note_failure(apply: &mut Apply<'_>, row: &mut WorkflowRow, run: &Run) -> Resu
         _ => return Ok(()),
     };
     let text = format!("run {}/{} has failed{rest}", run.workflow, run.id);
-    let (workflow, run) = (run.workflow.clone(), run.id.clone());
+    let workflow = run.workflow.clone();
+    let run = run.id.clone();
     event::note(apply, Event { kind: "run failed".into(), workflow, run, text, ..Event::default() })
 }
 
@@ -171,7 +172,12 @@ pub(super) fn admit_queued(apply: &mut Apply<'_>, most: usize) -> Result<usize, 
             sometimes!("a queued run was admitted");
             run.is_queued = false;
             // The version that was the newest at its start may be retired by now.
-            run.version = newest.filter(|_| run.fence == 0 && !object::is_deployed(&run)).unwrap_or(run.version);
+            if run.fence == 0
+                && !object::is_deployed(&run)
+                && let Some(newest) = newest
+            {
+                run.version = newest;
+            }
             host::place(apply, &mut run)?;
             put(apply, &mut run)?;
             apply.found.subtract(&mut row.queued, 1, &run);

@@ -16,8 +16,10 @@ use crate::schema::{EntryKey, RunKey, SIGNAL_KEYS, SIGNAL_ORDER, SignalKey};
 
 /// Appends a signal to the journal of the run that `new` names, or that it becomes.
 pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Answer {
-    let (workflow, id, key) = (new.workflow.clone(), new.id.clone(), RunKey::of(&new));
-    let hashes = Hashes::of(signal).filter(|_| is_durable(apply));
+    let workflow = new.workflow.clone();
+    let id = new.id.clone();
+    let key = RunKey::of(&new);
+    let hashes = if is_durable(apply) { Hashes::of(signal) } else { None };
     if let Some(hashes) = &hashes
         && let Some(run) = find(&apply.rows, &workflow, &id)?
         && let Some(earlier) = SIGNAL_KEYS.get(&apply.rows, SignalKey { run: run.number, hash: hashes.key })?
@@ -47,7 +49,8 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
         return Ok(Err(reject));
     }
     let Some(mut run) = take(apply, &key)? else { return Ok(Err(missing(&workflow, &id))) };
-    let (kind, name) = (run_entry::Kind::Signal.into(), signal.name.clone());
+    let kind = run_entry::Kind::Signal.into();
+    let name = signal.name.clone();
     let value = Bytes::copy_from_slice(&signal.value);
     append(apply, &mut run, RunEntry { kind, name, value, ..RunEntry::default() })?;
     if let Some(hashes) = &hashes {

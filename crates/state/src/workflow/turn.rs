@@ -45,7 +45,8 @@ pub fn next_due(rows: &impl Read) -> Result<Option<WallTime>, Fault> {
 /// Reassigns the runs of departed workflow hosts, assigns and admits waiting runs, fires timers, passes cancellations
 /// on, and deletes old runs. Returns the number of runs handled.
 pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
-    let (now, mut left) = (ClusterTime(apply.head.cluster_time_ms), TURN_RUNS_MAX);
+    let now = ClusterTime(apply.head.cluster_time_ms);
+    let mut left = TURN_RUNS_MAX;
     for host in hosts(&apply.rows)? {
         if is_lost(&apply.head, &host, now) {
             sometimes!("a host of workflows was lost");

@@ -51,9 +51,10 @@ pub(in crate::workflow) fn on_progress(
     let Some(mut run) = take(apply, &key)? else { return Ok(None) };
     run.recorded = record.number;
     let deployment = directory::deployment(&apply.rows, run.version)?.unwrap_or_default();
-    let role = Some(&*deployment.role).filter(|role| !role.is_empty());
-    let user = role.map(|role| Principal::Deployment { id: deployment.id.into(), role }.name());
-    let (actor, mut refused) = (Actor { user, namespace: Some(deployment.namespace.clone()) }, None);
+    let principal = Principal::Deployment { id: deployment.id.into(), role: &deployment.role };
+    let user = if deployment.role.is_empty() { None } else { Some(principal.name()) };
+    let actor = Actor { user, namespace: Some(deployment.namespace.clone()) };
+    let mut refused = None;
     for operation in &progress.operations {
         let checked = check(apply, &run, record, operation).and(share::check(apply, &run.workflow, false)?);
         let reaches_runs = checked.is_ok() && operate::reaches_runs(operation);
@@ -126,24 +127,31 @@ fn note(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, done: Done)
     (it.is_pinned, it.failures, it.progress_ms) = (true, 0, now);
     (it.is_wait_cancelled, it.stack_trace, it.needed) = Default::default();
     (run.trouble, run.blocked, run.deferrals) = Default::default();
-    let (mut stored, mut id_answer, mut answer) = (operation.clone(), 0, done.answer);
+    let mut stored = operation.clone();
+    let mut id_answer = 0;
+    let mut answer = done.answer;
     match &mut stored.kind {
         Some(Kind::Call(call)) => {
             (call.command, call.refused, id_answer) = (Default::default(), String::new(), call.id_answer);
-            answer = answer.filter(|_| !call.is_send);
+            if call.is_send {
+                answer = None;
+            }
         }
         Some(Kind::Sleep(sleep)) => set_timer(apply, run, operation.answer, sleep.span_ms)?,
         _ => {}
     }
     if !matches!(stored.kind, Some(Kind::StepResult(_))) {
-        let (kind, value) = (run_entry::Kind::Command.into(), stored.encode_to_vec().into());
+        let kind = run_entry::Kind::Command.into();
+        let value = stored.encode_to_vec().into();
         append(apply, run, RunEntry { kind, value, ..RunEntry::default() })?;
     }
     let answers = [done.id.map(|id| (id_answer, value(id))), answer.map(|answer| (operation.answer, answer))];
     for (call, outcome) in answers.into_iter().flatten() {
         append(apply, run, RunEntry { attempts, ..entry_of(apply, run_entry::Kind::Answer, call, &outcome) })?;
     }
-    done.awaits.map_or(Ok(()), |awaited| operate::note_awaited(apply, run, operation.answer, awaited).map(drop))?;
+    if let Some(awaited) = done.awaits {
+        operate::note_awaited(apply, run, operation.answer, awaited)?;
+    }
     overflow::trim(apply, run)
 }
 
@@ -192,9 +200,10 @@ fn permission_for(apply: &Apply<'_>, operation: &Operation, namespace: &str) -> 
 fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End) -> Result<(), Fault> {
     match ended {
         End::Result(outcome) if let Err(reject) = check_outcome("the result", outcome, value_max(apply)) => {
-            match has_large_runs(apply) {
-                true => fail_at_limit(apply, run, &reject.to_string())?,
-                false => be_stuck(run, &reject.to_string()),
+            if has_large_runs(apply) {
+                fail_at_limit(apply, run, &reject.to_string())?
+            } else {
+                be_stuck(run, &reject.to_string())
             }
         }
         End::Result(outcome) => {
@@ -239,7 +248,10 @@ fn rest(apply: &mut Apply<'_>, run: &mut Run, pause_ms: Option<u64>) -> Result<(
     host::fence(apply, run);
     (run.idle, invocation(run).wants_suspension) = (true, false);
     crate::workflow::clear_timers(apply, run, OWN_TIMER)?;
-    pause_ms.map_or(Ok(()), |pause_ms| set_timer(apply, run, OWN_TIMER, pause_ms))
+    if let Some(pause_ms) = pause_ms {
+        set_timer(apply, run, OWN_TIMER, pause_ms)?;
+    }
+    Ok(())
 }
 
 /// A stuck run goes on. Unless it was only paused, it has all its attempts again.
@@ -271,7 +283,8 @@ pub(in crate::workflow) fn move_to(
     let it = invocation(run);
     let has_handler = directory::handler_of(&service, &it.handler).is_ok_and(|found| found.access == it.access);
     let name = if to == 0 { "the latest deployment".into() } else { format!("deployment {to}") };
-    match directory::deployment(&apply.rows, service.version)?.filter(|_| has_handler) {
+    let target = if has_handler { directory::deployment(&apply.rows, service.version)? } else { None };
+    match target {
         None => {
             return Ok(Err(format!(
                 "cannot move: {name} does not exist, or has no handler {} of the same type",

@@ -31,7 +31,11 @@ pub(in crate::workflow) fn call(check: &mut Check<'_>, run: &Run) -> Result<(), 
             check.damaged(run, format!("its id {} is also that of {}/{}", id_of(&run.key), row.workflow, row.id))
         }
     }
-    let Some(once) = once.filter(|_| !is_ended(run)) else { return Ok(()) };
+    // The key of an ended call is checked with its kept result.
+    if is_ended(run) {
+        return Ok(());
+    }
+    let Some(once) = once else { return Ok(()) };
     let once = IDEMPOTENCY_KEYS.at(once);
     if check.is_owned(&once) {
         check.damaged(run, "another call has its idempotency key".into());

@@ -83,10 +83,13 @@ fn search(
     queued: &Run,
     awaits: impl Fn(&Run, &Run) -> Result<bool, Fault>,
 ) -> Result<Option<Vec<Run>>, Fault> {
-    let (own, mut seen) = (RunKey::of(queued), BTreeSet::new());
+    let own = RunKey::of(queued);
+    let mut seen = BTreeSet::new();
     let mut path: Vec<Run> = Vec::new();
     let mut open = Vec::from_iter(queue::holder(rows, queued)?.map(|holder| (holder, 0)));
-    while let Some((key, depth)) = open.pop().filter(|_| seen.len() < CYCLE_RUNS_MAX) {
+    while seen.len() < CYCLE_RUNS_MAX
+        && let Some((key, depth)) = open.pop()
+    {
         path.truncate(depth);
         let Some(run) = RUNS.get(rows, &key)? else { continue };
         if let Some(caller) = path.last()

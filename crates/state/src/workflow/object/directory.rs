@@ -67,9 +67,15 @@ fn put_url(apply: &mut Apply<'_>, asked: &PutDeployment) -> Refusable<ChangeDepl
     let new = Deployment { job: String::new(), is_standby: false, ..asked.deployment.clone().unwrap_or_default() };
     let old = all(&apply.rows)?.into_iter().find(|old| old.job.is_empty() && old.url == new.url);
     let is_new = old.is_none();
-    let known = old.as_ref().filter(|_| !asked.force).map(|old| old.services.clone()).unwrap_or_default();
+    // Only a forced registration takes back the services that a newer deployment has taken over.
+    let known = match &old {
+        Some(old) if !asked.force => old.services.clone(),
+        _ => Vec::new(),
+    };
     let written = put(apply, (old, new), &asked.services)?;
-    written.iter().try_for_each(|it| activate(apply, it.id, &known))?;
+    if let Ok(it) = &written {
+        activate(apply, it.id, &known)?;
+    }
     Ok(written.map(|it| ChangeDeploymentReply { deployment: Some(shown(it)), is_new, ..Default::default() }))
 }
 
@@ -121,7 +127,8 @@ pub(super) fn put(
         remove_service(apply, name, new.id)?;
     }
     for new_service in services {
-        let (name, namespace) = (&new_service.name, new.namespace.clone());
+        let name = &new_service.name;
+        let namespace = new.namespace.clone();
         let row = DurableService { version: new.id, is_deployed: true, namespace, ..new_service.clone() };
         let versions = [Some(new.id), is_current(&apply.rows, name, new.id)?.then_some(0)];
         for version in versions.into_iter().flatten() {
@@ -138,7 +145,9 @@ pub(super) fn put(
 
 /// Without the values of its headers, which may be secrets.
 fn shown(mut deployment: Deployment) -> Deployment {
-    deployment.headers.iter_mut().for_each(|line| line.truncate(line.find(':').unwrap_or(0)));
+    for line in &mut deployment.headers {
+        line.truncate(line.find(':').unwrap_or(0));
+    }
     deployment
 }
 
@@ -183,7 +192,7 @@ fn remove_asked(
     if let Err(reject) = jobs::check_removal(apply, &old)? {
         return Ok(Err(reject));
     }
-    if let Some(run) = first_run(&apply.rows, id)?.filter(|_| !force) {
+    if !force && let Some(run) = first_run(&apply.rows, id)? {
         return Ok(Err(Reject::Conflict(format!("deployment {id} has runs that have not ended, such as {run}"))));
     }
     jobs::forget(apply, &old)?;
@@ -295,9 +304,12 @@ pub fn list_deployments(
     after: u32,
     is_visible: impl Fn(&str) -> bool,
 ) -> Result<ListDeploymentsReply, Fault> {
-    let (mut reply, mut found) = (ListDeploymentsReply::default(), Vec::new());
+    let mut reply = ListDeploymentsReply::default();
+    let mut found = Vec::new();
     DEPLOYMENTS.all().after(after).each(rows, |deployment| {
-        found.extend(is_visible(&deployment.namespace).then_some(deployment));
+        if is_visible(&deployment.namespace) {
+            found.push(deployment);
+        }
         reply.has_more = found.len() >= RUNS_PAGE_MAX / 4;
         Ok(if reply.has_more { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
@@ -305,7 +317,9 @@ pub fn list_deployments(
         let runs = PINNED_RUNS.under(deployment.id).count(rows, COUNTED_MAX)? as u64;
         let mut current = Vec::new();
         for name in &deployment.services {
-            current.extend(is_current(rows, name, deployment.id)?.then(|| name.clone()));
+            if is_current(rows, name, deployment.id)? {
+                current.push(name.clone());
+            }
         }
         let instances = jobs::urls(rows, &deployment)?.len() as u32;
         let version = jobs::entry(rows, &deployment)?.map_or(0, |(_, entry)| entry.version);

@@ -133,7 +133,8 @@ pub(super) fn invoke(
         return Ok(Err(reject));
     }
     let invocation = Invocation { idempotency_key: once.into(), ..invocation_of(service, handler, &key) };
-    let (key, invocation) = (Bytes::copy_from_slice(&id), Some(invocation));
+    let key = Bytes::copy_from_slice(&id);
+    let invocation = Some(invocation);
     let given = call.headers.iter().find(|it| it.name == spans::HEADER).and_then(|it| spans::Context::parse(&it.text));
     let trace = if has_large_runs(apply) { given.map_or(trace, |it| it.to_string()) } else { String::new() };
     let new = Run { workflow: name, id: run_id.clone(), key, invocation, trace, ..Run::default() };
@@ -207,9 +208,10 @@ fn admit(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     if let Some(service) = directory::service(&apply.rows, &run.workflow)? {
         invocation(run).is_deployed = service.is_deployed;
     }
-    match is_deployed(run) {
-        true => attempt::follow_service(apply, run)?,
-        false => run.version = host::newest(apply, &run.workflow)?.unwrap_or_default(),
+    if is_deployed(run) {
+        attempt::follow_service(apply, run)?
+    } else {
+        run.version = host::newest(apply, &run.workflow)?.unwrap_or_default()
     }
     settings::admit(apply, run)
 }

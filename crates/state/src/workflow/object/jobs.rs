@@ -60,7 +60,8 @@ pub fn running_urls(rows: &impl Read, of: &Deployment) -> Result<Vec<String>, Fa
 
 /// Refuses a version that would end a job's deployments, or keep too many.
 pub(crate) fn check_version(rows: &impl Read, job: &Job, spec: &JobSpec) -> Refusable<()> {
-    let (name, program) = (&job.name, program_of(spec));
+    let name = &job.name;
+    let program = program_of(spec);
     let why = match job.deployments.first() {
         Some(_) if program == 0 && program_at(rows, job, job.good_version)? != 0 => {
             format!("job {name} is a deployment, and this version is none; first: cairn job stop --remove {name}")

@@ -43,8 +43,10 @@ pub(crate) fn first_of(rows: &impl Read, namespace: &str) -> Result<Option<Strin
 
 /// Checks that a deployment may take a service's name.
 pub(super) fn check(apply: &Apply<'_>, new: &DurableService, taker: &Deployment) -> Refusable<()> {
-    let (rows, name) = (&apply.rows, &new.name);
-    let (current, row) = (service(rows, name)?, settings::find(rows, name)?);
+    let rows = &apply.rows;
+    let name = &new.name;
+    let current = service(rows, name)?;
+    let row = settings::find(rows, name)?;
     let serving = current.as_ref().filter(|it| it.is_deployed).map(|it| deployment(rows, it.version));
     let job = serving.transpose()?.flatten().map(|it| it.job).unwrap_or_default();
     let was_hosted = row.namespace.is_empty() && host::newest(apply, name)?.is_some();

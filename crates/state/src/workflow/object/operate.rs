@@ -102,7 +102,8 @@ pub(super) fn perform(
     operation: &Operation,
     (actor, serial): (&Actor, u64),
 ) -> Refusable<Done> {
-    let (object, access) = (Object::of(run), run.invocation.as_ref().map(|it| it.access()).unwrap_or_default());
+    let object = Object::of(run);
+    let access = run.invocation.as_ref().map(|it| it.access()).unwrap_or_default();
     let promise = |name: &str| results::hash(&[&run.workflow, &run.invocation.clone().unwrap_or_default().key, name]);
     let kind = operation.kind.as_ref().ok_or_else(|| Fault::new("the log holds an operation of a newer version"))?;
     Ok(match kind {
@@ -174,7 +175,8 @@ fn call(
     (call, answer): (&Call, u64),
     (actor, serial): (&Actor, u64),
 ) -> Refusable<Done> {
-    let (asked, id) = (call.invoke.clone().unwrap_or_default(), derived_key(run, serial));
+    let asked = call.invoke.clone().unwrap_or_default();
+    let id = derived_key(run, serial);
     let service = asked.target.as_ref().map(|target| target.service.clone()).unwrap_or_default();
     let waits_for_quota = has_large_runs(apply);
     let refuse = |reject: Reject| match reject {
@@ -200,7 +202,8 @@ fn call(
     if let Err(reject) = check_invoke_within(&asked, value_max(apply)) {
         return Ok(refuse(reject));
     }
-    let (auth, topic) = (apply.auth.clone(), id[..].try_into().expect("a derived key has 16 bytes"));
+    let auth = apply.auth.clone();
+    let topic = id[..].try_into().expect("a derived key has 16 bytes");
     let origin = Origin { id: topic, is_awaited: !call.is_send, trace: effect::trace_of(apply, run) };
     let invoked = match invoke(apply, &asked, origin, |it, path| actor.permits(&auth, it, path))? {
         Ok(invoked) => invoked,
@@ -337,7 +340,8 @@ pub(in crate::workflow) fn operate_for_host(
     (record, operation): (&RunRecord, &Operation),
     user: &str,
 ) -> Refusable<Outcome> {
-    let (actor, call) = (Actor { user: Some(user.into()), namespace: None }, record.call);
+    let actor = Actor { user: Some(user.into()), namespace: None };
+    let call = record.call;
     let operation = Operation { answer: call, ..operation.clone() };
     // A reset repeats calls under their numbers.
     let done = perform(apply, run, &operation, (&actor, u64::from(run.resets) << 32 | call))?;

@@ -81,12 +81,13 @@ pub fn find_invocation(rows: &impl Read, name: &InvocationName) -> Result<GetInv
 
 /// Refuses a new idempotency key while the results are at their bound. None is dropped early: its call would repeat.
 pub(super) fn check_room(apply: &Apply<'_>) -> Result<(), Reject> {
-    match counters(&apply.head).results_bytes >= RESULTS_BYTES_MAX {
-        true => Err(Reject::LimitReached {
+    if counters(&apply.head).results_bytes >= RESULTS_BYTES_MAX {
+        Err(Reject::LimitReached {
             what: "the bytes of the results under idempotency keys".into(),
             limit: RESULTS_BYTES_MAX,
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 
