@@ -19,6 +19,7 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
 /// The lower layers of modules within a crate, lowest first. The crate's other modules are above them.
 const LAYERS: &[(&str, &[&[&str]])] = &[
     ("model", &[&["ids", "time", "limits", "error", "entry", "mark", "natural"], &["io", "proto", "spans"]]),
+    ("state", &[&["storage"], &["schema"], &["command"], &["rows"], &["check"], &["apply"]]),
     ("worker", &[&["supervisor"]]),
     ("sdk", &[&["client"]]),
     ("node", &[&["certificate"], &["remote"], &["api"]]),
@@ -64,21 +65,44 @@ fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     text.lines().enumerate().map(|(i, line)| (i + 1, line.trim())).filter(|(_, line)| !line.starts_with("//"))
 }
 
-/// The modules that a line reaches by `crate::`.
-fn reached(line: &str) -> impl Iterator<Item = &str> {
-    line.match_indices("crate::").filter_map(|(at, word)| {
-        let before = line[..at].chars().next_back();
-        let rest = &line[at + word.len()..];
-        let end = rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len());
-        (!before.is_some_and(|c| c.is_alphanumeric() || c == '_')).then_some(&rest[..end])
-    })
+/// The top-level modules that a path names, which may begin with a group such as `{a::{b, c}, d}`.
+fn first_segments(path: &str) -> Vec<&str> {
+    fn word(text: &str) -> &str {
+        text.trim_start().split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap()
+    }
+    if !path.starts_with('{') {
+        return vec![word(path)];
+    }
+    let mut names = Vec::new();
+    let mut depth = 0;
+    for (at, sign) in path.match_indices(['{', ',', '}']) {
+        depth += i32::from(sign == "{") - i32::from(sign == "}");
+        if depth == 0 {
+            break;
+        }
+        if depth == 1 && sign != "}" {
+            names.push(word(&path[at + 1..]));
+        }
+    }
+    names.retain(|name| !name.is_empty());
+    names
 }
 
-/// The lines in which a module uses a higher layer.
-fn climbs(layers: &[&[&str]], module: &str, text: &str) -> Vec<usize> {
+/// The lines in which a file uses a higher layer. `file` is its path below `src`.
+fn climbs(layers: &[&[&str]], file: &str, text: &str) -> Vec<usize> {
     let layer = |module: &str| layers.iter().position(|layer| layer.contains(&module)).unwrap_or(layers.len());
-    let is_above = |other| layer(other) > layer(module);
-    code(text).filter(|(_, line)| reached(line).any(is_above)).map(|(number, _)| number).collect()
+    let own: Vec<&str> = file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
+    // So many `super` lead to the crate's root too, except in an inline module, whose lines are indented.
+    let text = text.replace(&format!("\nuse {}", "super::".repeat(own.len())), "\nuse crate::");
+    let mut lines = Vec::new();
+    for (at, root) in text.match_indices("crate::") {
+        let before = text[..at].rsplit('\n').next().unwrap();
+        let is_path = !before.contains("//") && !before.ends_with(|c: char| c.is_alphanumeric() || c == '_');
+        if is_path && first_segments(&text[at + root.len()..]).iter().any(|other| layer(other) > layer(own[0])) {
+            lines.push(text[..at].matches('\n').count() + 1);
+        }
+    }
+    lines
 }
 
 fn sources() -> Vec<(PathBuf, String)> {
@@ -132,8 +156,7 @@ fn no_module_uses_a_higher_layer() {
     for (path, text) in sources() {
         for (name, layers) in LAYERS {
             let Ok(inner) = path.strip_prefix(format!("crates/{name}/src")) else { continue };
-            let module = inner.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
-            let lines = climbs(layers, module, &text);
+            let lines = climbs(layers, inner.to_str().unwrap(), &text);
             assert!(lines.is_empty(), "{}: lines {lines:?} use a higher layer", path.display());
         }
     }
@@ -145,6 +168,9 @@ fn a_climb_is_seen() {
     assert_eq!(climbs(layers, "io", "use crate::ids::Term;\nuse crate::rules::task;"), [2]);
     assert_eq!(climbs(layers, "ids", "fn f() { crate::io::own() }"), [1], "a path without `use`");
     assert!(climbs(layers, "ids", "// use crate::io;").is_empty());
+    assert_eq!(climbs(layers, "io", "use crate::{\n    ids::{A, B},\n    rules,\n};"), [1], "a group");
+    assert!(climbs(layers, "io", "use crate::{ids::{A, B}, io};").is_empty());
+    assert_eq!(climbs(layers, "ids/node.rs", "\nuse super::Term;\nuse super::super::io;"), [3]);
 }
 
 #[test]

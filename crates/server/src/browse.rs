@@ -6,9 +6,9 @@ use std::ops::ControlFlow;
 
 use cairn_model::error::Reject;
 use cairn_model::natural;
+use cairn_model::proto::v1::browse::Table as Browsed;
 use cairn_model::proto::v1::browse_reply::{Object, StateCount};
 use cairn_model::proto::v1::tuple_field::Value;
-use cairn_model::proto::v1::browse::Table as Browsed;
 use cairn_model::proto::v1::{Browse, BrowseReply, Head, NamespacePermission, ObjectSize, TaskSpec};
 use cairn_model::rules::auth::{DASHBOARD_ROLE, Rights};
 use cairn_model::rules::kv::{NoAnswer, prefix_end};

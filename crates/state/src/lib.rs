@@ -1,62 +1,43 @@
 //! The replicated state: what every member computes from the log, the same everywhere.
 //!
-//! [`machine::State`] owns the database and [`machine::State::apply`] is the one way to change it: a pure function of
-//! the state and the entry. No clock, no randomness, no float, no hash order. One file per kind holds its commands
-//! and reads, and [`cairn_model::rules`] has its stateless rules. [`table`] is the only way to a row.
+//! [`machine::State`] owns the database, and [`machine::State::apply`] is the one way to change it. It is a pure function
+//! of the state and the entry: no clock, no randomness, no float, no hash order.
+//!
+//! Each layer uses only those above it in this table, which `tests/library/tidy.rs` checks:
+//!
+//! | layer | owns |
+//! |---|---|
+//! | `storage` | the database, the write buffer, the digest, and the encodings of keys and values |
+//! | [`schema`] | the key type and the value type of each kind of row |
+//! | [`command`] | validated commands, and refusals as replies |
+//! | `rows` | the queries of each domain, which this crate exports as [`job`], [`task`] and so on |
+//! | [`check`] | the invariants between tables |
+//! | `apply` | the commands of each domain |
+//! | [`machine`] | dispatch, batches, checkpoints, snapshots and backups |
 //!
 //! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
+
 #[macro_use(sometimes)]
 extern crate cairn_model;
 
-pub use cairn_model::rules::{kind, schedule};
-
-mod access;
-pub mod actor;
-pub mod alarm;
-mod assign;
-pub mod audit;
-pub mod auth;
-pub mod backup;
-mod budget;
-pub mod calendar;
+mod apply;
 pub mod check;
 pub mod command;
-pub mod credential;
-pub mod damage;
-mod database;
-pub mod defragment;
-pub mod digests;
-mod disconnect;
-pub mod etcd;
-pub mod event;
-pub mod executor;
-pub mod feed;
-pub mod format;
-pub mod job;
-pub mod kv;
-pub mod lease;
 pub mod machine;
-pub mod member;
-pub mod meter;
-pub mod namespace;
-pub mod network;
-pub mod progress;
-pub mod publish;
-mod reader;
-pub mod room;
-mod scan;
-pub mod scheduling;
+mod rows;
 pub mod schema;
-pub mod secret;
-pub mod service;
-pub mod session;
+mod storage;
 
-pub mod snapshot;
-pub mod table;
-pub mod task;
-pub mod template;
-pub mod tuple;
-pub mod vm;
-pub mod volume;
-pub mod worker;
-pub mod workflow;
+pub use cairn_model::rules::{format, kind, schedule};
+
+pub use self::machine::{backup, defragment, digests, etcd, meter, progress, snapshot};
+pub use self::rows::*;
+
+/// Views of the state, and access to their rows.
+pub mod table {
+    pub use cairn_model::table::{EachRow, KeyRange, Read, Table, prefix_range};
+
+    pub use crate::rows::view::View;
+    pub use crate::storage::untyped::{TABLES, each, find, key_number, number_key};
+    pub use crate::storage::{ALL, Key, Proto, Range, Rows, TableOf, full_digest, row_digest};
+}

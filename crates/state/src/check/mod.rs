@@ -7,24 +7,27 @@
 //! |---|---|
 //! | `store` | keys, leases, sessions, members, events, volumes, networks and executors |
 //! | `tasks` | tasks, and what workers have reserved for them |
-//! | `job::check`, `workflow::check`, `workflow::object::check`, `namespace::account`, `tuple::rows` | their own rows |
+//! | `jobs`, `runs`, `objects`, `accounts`, `tuples` | the rows of that name |
 
+mod accounts;
+mod jobs;
+mod objects;
+mod runs;
 mod store;
-mod tasks;
+pub(crate) mod tasks;
+mod tuples;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_model::error::Fault;
 use cairn_model::limits::{DAMAGED_MAX, FINDINGS_MAX, REPAIR_BYTES_MAX};
 use cairn_model::proto::v1::{self, Head};
+use cairn_model::rules::damage::Subject;
+use cairn_model::table::{EachRow, KeyRange, Read, Table};
 
-use crate::damage::{self, Found, Subject};
-use crate::machine::Apply;
-use crate::table::{Codec, EachRow, Key, KeyRange, Range, Read, Row, Slot, Table, TableOf, View, row_digest, row_name};
-use crate::{job, tuple, worker, workflow};
-
-/// A correction can orphan another row, which the next pass finds.
-const PASSES_MAX: usize = 4;
+use crate::rows::view::View;
+use crate::rows::{damage, worker};
+use crate::storage::{Codec, Key, Range, Row, Slot, TableOf, row_digest, row_name};
 
 /// The broken invariants of a state.
 #[derive(Debug, Default)]
@@ -42,39 +45,13 @@ pub struct Report {
 pub fn run(head: &Head, rows: &View) -> Result<Report, Fault> {
     let mut check = Check::of_work(head, rows)?;
     store::check(&mut check, rows)?;
-    tuple::check_rows(&mut check)?;
+    tuples::check(&mut check)?;
     let marked = damage::marked(rows)?;
     check.counter("damaged", |head| &mut head.damaged, marked.len() as u64);
     for v1::Damage { subject, why } in marked {
         check.fail(format!("{subject} is marked as damaged: {why}"));
     }
     Ok(check.report)
-}
-
-/// Writes the corrections of tasks, jobs, runs and objects, and returns their number. Afterwards, `apply.found` has
-/// exactly what cannot be corrected.
-pub(crate) fn correct(apply: &mut Apply<'_>) -> Result<u64, Fault> {
-    let mut corrected = 0;
-    for _ in 0..PASSES_MAX {
-        let Check { head, corrections, counters, damaged, .. } = Check::of_work(&apply.head, &apply.rows)?;
-        apply.head = head;
-        apply.found = Found::new(&apply.head);
-        for (subject, why) in damaged {
-            apply.found.report(subject, why);
-        }
-        corrected += counters + corrections.len() as u64;
-        if corrections.is_empty() {
-            break;
-        }
-        for ((table, key), value) in corrections {
-            match value {
-                Some(value) => apply.rows.put(table, &key, &value)?,
-                None => drop(apply.rows.remove(table, &key)?),
-            }
-            apply.changes.extend(tasks::change_of(table, &key)?);
-        }
-    }
-    Ok(corrected)
 }
 
 /// Rows of any origin, so that the checks are compiled once.
@@ -100,16 +77,16 @@ pub(crate) struct Check<'a> {
     /// The hashes of the keys that were [expected](Self::expect) or [allowed](Self::allow).
     owned: BTreeSet<u64>,
     /// `None` removes the row.
-    corrections: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
+    pub(crate) corrections: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
     correction_bytes: usize,
     /// How many counters were corrected.
-    counters: u64,
-    damaged: BTreeMap<Subject, String>,
+    pub(crate) counters: u64,
+    pub(crate) damaged: BTreeMap<Subject, String>,
 }
 
 impl<'a> Check<'a> {
     /// Checks what a repair covers.
-    fn of_work(head: &Head, rows: &'a dyn Read) -> Result<Self, Fault> {
+    pub(crate) fn of_work(head: &Head, rows: &'a dyn Read) -> Result<Self, Fault> {
         let mut check = Self {
             head: head.clone(),
             rows: AnyRows(rows),
@@ -122,9 +99,9 @@ impl<'a> Check<'a> {
         };
         let workers = worker::all(&check.rows)?;
         tasks::check(&mut check, workers)?;
-        job::check::check(&mut check)?;
-        workflow::check::check(&mut check)?;
-        crate::namespace::account::check_rows(&mut check)?;
+        jobs::check(&mut check)?;
+        runs::check(&mut check)?;
+        accounts::check_rows(&mut check)?;
         Ok(check)
     }
 

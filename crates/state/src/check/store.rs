@@ -7,15 +7,17 @@ use cairn_model::ids::NodeId;
 use cairn_model::limits::AUDIT_KEPT;
 use cairn_model::proto::etcdserverpb::AlarmType;
 use cairn_model::proto::v1;
+use cairn_model::rules::format;
 
 use super::Check;
+use crate::rows::view::View;
 use crate::schema::{
     ALARMS, AUDIT, EVENTS, EXECUTOR_ROWS, ExecutorKey, JOB_EVENTS, JobKey, LEASE_ENDS, LEASES, LeaseEndKey, MEMBERS,
     NETWORKS, REPLIES, SESSIONS, TOKENS, USERS, VERSIONS, VOLUME_ROWS, VOLUME_WORK, WORKERS,
 };
-use crate::table::{Codec, Key, TableOf, View};
+use crate::storage::{Codec, Key, TableOf};
 
-pub(super) fn check(check: &mut Check<'_>, view: &View) -> Result<(), Fault> {
+pub(crate) fn check(check: &mut Check<'_>, view: &View) -> Result<(), Fault> {
     keys(check, view)?;
     sessions(check)?;
     ids(check)?;
@@ -63,7 +65,7 @@ fn sessions(check: &mut Check<'_>) -> Result<(), Fault> {
     })?;
     check.counter("sessions_live", |head| &mut head.sessions_live, count);
     check.issued("sessions_opened", |head| &mut head.sessions_opened, count);
-    if check.head.format >= crate::format::CONTAINMENT {
+    if check.head.format >= format::CONTAINMENT {
         check.counter("replies_bytes", |head| &mut head.replies_bytes, total);
     }
     check.no_others(REPLIES.all())

@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::proto::v1::{Resources, SharedPort, Task, TaskPhase, Units, Usage, Volume, Worker, WorkerStatus};
-use cairn_model::rules::package;
+use cairn_model::rules::{format, package};
+use cairn_model::table::Table;
 
-use super::Check;
-use crate::feed::Change;
+use super::{Check, jobs};
+use crate::rows::feed::Change;
+use crate::rows::{job, namespace, room, task, volume};
 use crate::schema::{
     ASSIGNED, AssignedKey, ENDED, INPUTS, INSTANCES, InstanceKey, ONCE, ONCE_TIMES, OnceTimeKey, PACKAGED, PENDING,
     TASK_NAMES, TASK_USAGE, TASKS, VOLUME_ROWS, WORKERS,
 };
-use crate::table::Table;
-use crate::{format, job, namespace, room, task};
 
 /// What follows from the live tasks.
 #[derive(Default)]
@@ -37,7 +37,7 @@ struct Reserved {
     held: BTreeSet<u64>,
 }
 
-pub(super) fn check(check: &mut Check<'_>, workers: Vec<Worker>) -> Result<(), Fault> {
+pub(crate) fn check(check: &mut Check<'_>, workers: Vec<Worker>) -> Result<(), Fault> {
     let is_retained = |task: &Task| task::is_ended(task) && task.job.is_empty();
     let mut retained = BTreeSet::new();
     check.retain(ENDED.all(), |check, row| {
@@ -59,7 +59,7 @@ pub(super) fn check(check: &mut Check<'_>, workers: Vec<Worker>) -> Result<(), F
         let has_owner = if task.job.is_empty() {
             !is_retained(&task) || retained.contains(&task.id)
         } else {
-            job::check::owns(&check.rows, &task)?
+            jobs::owns(&check.rows, &task)?
         };
         match (has_owner, task::is_ended(&task)) {
             (false, true) => check.orphan(&stored.slot()),
@@ -167,7 +167,7 @@ fn worker(check: &mut Check<'_>, mut row: Worker, reserved: Reserved) -> Result<
     for reserve in std::mem::take(&mut row.rollback_reserves) {
         let reserves_on = match &*reserve.volume {
             "" => job::find(&check.rows, &reserve.job)?.map(|job| job.reserves_on),
-            name => crate::volume::find(&check.rows, name)?.map(|volume| volume.reserves_on),
+            name => volume::find(&check.rows, name)?.map(|volume| volume.reserves_on),
         };
         if reserves_on.is_some_and(|workers| workers.contains(&row.id)) {
             row.rollback_reserves.push(reserve);
@@ -177,7 +177,7 @@ fn worker(check: &mut Check<'_>, mut row: Worker, reserved: Reserved) -> Result<
 }
 
 /// What the scheduler and the workers must read again after a correction of this row.
-pub(super) fn change_of(table: Table, key: &[u8]) -> Result<Option<Change>, Fault> {
+pub(crate) fn change_of(table: Table, key: &[u8]) -> Result<Option<Change>, Fault> {
     Ok(match table {
         Table::Pending => Some(Change::Task(PENDING.decode_key(key)?, None)),
         Table::Assigned => {

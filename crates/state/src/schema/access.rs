@@ -4,7 +4,7 @@ use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::{Account, AuditRecord, BlobReservation, Namespace, RoleRow, TokenRow, Usage, UserRow};
 use cairn_model::table::Table;
 
-use crate::table::{Plain, Proto, TableOf, key};
+use crate::storage::{Plain, Proto, TableOf, key};
 
 /// Users by name.
 pub(crate) const USERS: TableOf<&str, Proto<UserRow>> = TableOf::new(Table::Users);

@@ -10,7 +10,7 @@ use cairn_model::rules::workflow::object::ID_BYTES;
 use cairn_model::table::Table;
 
 use super::runs::RunKey;
-use crate::table::{Codec, Decode, Encode, KeyBytes, Malformed, Proto, TableOf, key};
+use crate::storage::{Codec, Decode, Encode, KeyBytes, Malformed, Proto, TableOf, key};
 
 /// Deployments by id.
 pub const DEPLOYMENTS: TableOf<u32, Proto<Deployment>> = TableOf::new(Table::Deployments);

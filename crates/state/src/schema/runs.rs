@@ -7,7 +7,7 @@ use cairn_model::proto::v1::{PendingCall, Run, RunEntry, RunHost, RunTimer, Serv
 use cairn_model::rules::workflow::PROTOCOL;
 use cairn_model::table::Table;
 
-use crate::table::{Codec, Compound, Decode, Encode, Key, KeyBytes, Malformed, Plain, Proto, TableOf, key};
+use crate::storage::{Codec, Compound, Decode, Encode, Key, KeyBytes, Malformed, Plain, Proto, TableOf, key};
 
 /// The settings and counters of each workflow or durable service.
 pub const WORKFLOWS: TableOf<&str, Proto<WorkflowRow>> = TableOf::new(Table::Workflows);

@@ -10,7 +10,7 @@ use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1::{Damage, LeaseRow, Member, SessionRow};
 use cairn_model::table::Table;
 
-use crate::table::{Codec, Decode, Encode, Key, KeyBytes, Malformed, Proto, TableOf, key};
+use crate::storage::{Codec, Decode, Encode, Key, KeyBytes, Malformed, Proto, TableOf, key};
 
 /// Every change of a user's key that has not been swept.
 pub(crate) const VERSIONS: TableOf<Position, KeyValue> = TableOf::new(Table::Versions);

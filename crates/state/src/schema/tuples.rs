@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use cairn_model::proto::v1::{Tuple, TupleSpaceRow};
 use cairn_model::table::Table;
 
-use crate::table::{Codec, Malformed, Proto, TableOf, key};
+use crate::storage::{Codec, Malformed, Proto, TableOf, key};
 
 /// Tuples by their ids, including the removed ones that subscribers may still read.
 pub(crate) const TUPLES: TableOf<SpaceKey, Proto<Tuple>> = TableOf::new(Table::Tuples);

@@ -6,7 +6,7 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::table::Table;
 
-use crate::table::{Plain, Proto, TableOf, key};
+use crate::storage::{Plain, Proto, TableOf, key};
 
 /// All workers that have ever registered.
 pub const WORKERS: TableOf<NodeId, Proto<Worker>> = TableOf::new(Table::Workers);

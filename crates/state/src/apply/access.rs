@@ -1,0 +1,55 @@
+//! Root's command for namespaces and tokens, and the checks of a command that need rows.
+
+use cairn_model::error::{AuthReject, Fault, Reject};
+use cairn_model::ids::NodeId;
+use cairn_model::proto::v1::change_access::Change;
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{ChangeAccess, ChangeAccessReply};
+use cairn_model::rules::auth::Principal;
+use cairn_model::rules::kind::traits;
+
+use crate::apply::{Apply, actor, auth, credential, namespace};
+use crate::rows;
+use crate::rows::namespace::permit::Deployer;
+
+/// Whether a caller may have a command applied.
+pub(crate) fn admit(apply: &Apply<'_>, user: &str, kind: &Kind) -> Result<Result<(), Reject>, Fault> {
+    match Principal::of(user) {
+        Some(Principal::Worker { id, .. }) if rows::credential::allows_worker(&apply.rows, id, kind)? => {
+            return Ok(Ok(()));
+        }
+        Some(_) if traits(kind).sender.is_member() => return Ok(Err(AuthReject::Denied.into())),
+        None if traits(kind).sender.is_member() => return Ok(Ok(())),
+        Some(_) | None => {}
+    }
+    match auth::check(apply, user, kind).and_then(|()| apply.auth.rights(user)) {
+        Ok(rights) if rights.all().is_err() && actor::is_bypassed(apply, kind)? => Ok(Err(AuthReject::Denied.into())),
+        Ok(rights) => Deployer { rows: &apply.rows, auth: &apply.auth, rights, head: &apply.head }.check(kind),
+        Err(reject) => Ok(Err(reject.into())),
+    }
+}
+
+pub(crate) fn change(
+    apply: &mut Apply<'_>,
+    request: &ChangeAccess,
+) -> Result<Result<ChangeAccessReply, Reject>, Fault> {
+    let Some(change) = &request.change else {
+        return Err(Fault::new(
+            "the log holds a change of access that this version does not know; upgrade this member",
+        ));
+    };
+    let done = match change {
+        Change::CreateToken(create) => {
+            let reply = |token| ChangeAccessReply { token: Some(token), secret: String::new() };
+            return Ok(credential::create(apply, create)?.map(reply));
+        }
+        Change::CreateNamespace(row) => namespace::create(apply, row)?,
+        Change::UpdateNamespace(row) => namespace::update(apply, row)?,
+        Change::DeleteNamespace(name) => namespace::delete(apply, name)?,
+        Change::Grant(grant) => namespace::grant(apply, grant, true)?,
+        Change::Revoke(grant) => namespace::grant(apply, grant, false)?,
+        Change::RevokeToken(id) => credential::revoke(apply, *id)?,
+        Change::RevokeWorker(id) => credential::revoke_worker(apply, NodeId(*id))?,
+    };
+    Ok(done.map(|()| ChangeAccessReply::default()))
+}

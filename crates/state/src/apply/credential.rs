@@ -1,0 +1,76 @@
+//! Creates and revokes [credentials](crate::rows::credential), and sets the key that signs them.
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::NodeId;
+use cairn_model::limits::TOKENS_MAX;
+use cairn_model::proto::v1::{CreateToken, Member, SetCredentialKey, TokenRow};
+
+use crate::apply::{Apply, actor};
+use crate::rows::credential::{find, has_expired};
+use crate::rows::feed::Change;
+use crate::rows::{calendar, member};
+use crate::schema::{REVOKED, TOKENS};
+
+/// Sets the key unless there is one. Any tokens and actor nodes are from before a restore, and had another key.
+pub(crate) fn set_key(apply: &mut Apply<'_>, set: &SetCredentialKey) -> Result<(), Fault> {
+    if !apply.head.credential_key.is_empty() {
+        return Ok(());
+    }
+    apply.head.credential_key = set.key.to_vec().into();
+    actor::remove_all(apply)?;
+    remove_where(apply, |_| true).map(drop)
+}
+
+/// Removes tokens, and returns how many are left.
+fn remove_where(apply: &mut Apply<'_>, is_meant: impl Fn(&TokenRow) -> bool) -> Result<usize, Fault> {
+    let (gone, left): (Vec<_>, Vec<_>) = TOKENS.all().values(&apply.rows)?.into_iter().partition(is_meant);
+    for row in gone {
+        TOKENS.remove(&mut apply.rows, row.id)?;
+    }
+    Ok(left.len())
+}
+
+pub(crate) fn create(apply: &mut Apply<'_>, create: &CreateToken) -> Result<Result<TokenRow, Reject>, Fault> {
+    let CreateToken { name, role, ttl_ms, certifies } = create.clone();
+    let now = match calendar::now(&apply.head) {
+        Some(now) if !apply.head.credential_key.is_empty() => now,
+        _ => return Ok(Err(Reject::Conflict("the cluster cannot sign tokens yet; try again in a moment".into()))),
+    };
+    if !role.is_empty() && !apply.auth.has_role(&role) {
+        return Ok(Err(Reject::NotFound(format!("role {role:?}"))));
+    }
+    if remove_where(apply, |row| has_expired(row, now))? >= TOKENS_MAX {
+        return Ok(Err(Reject::LimitReached { what: "tokens".into(), limit: TOKENS_MAX as u64 }));
+    }
+    apply.head.tokens_created += 1;
+    let expires_ms = if ttl_ms == 0 { 0 } else { now.0 + ttl_ms };
+    let row = TokenRow { id: apply.head.tokens_created, name, role, created_ms: now.0, expires_ms, certifies };
+    TOKENS.put(&mut apply.rows, row.id, &row)?;
+    Ok(Ok(row))
+}
+
+pub(crate) fn revoke(apply: &mut Apply<'_>, id: u64) -> Result<Result<(), Reject>, Fault> {
+    let now = calendar::now(&apply.head).unwrap_or_default();
+    match find(&apply.rows, id)?.filter(|row| !has_expired(row, now)) {
+        Some(_) => TOKENS.remove(&mut apply.rows, id).map(|_| Ok(())),
+        None => Ok(Err(Reject::NotFound(format!("valid token {id}")))),
+    }
+}
+
+/// Revokes the tokens of a deleted role, which a later role of its name must not revive.
+pub(crate) fn revoke_role(apply: &mut Apply<'_>, role: &str) -> Result<(), Fault> {
+    remove_where(apply, |row| row.role == role).map(drop)
+}
+
+pub(crate) fn revoke_worker(apply: &mut Apply<'_>, id: NodeId) -> Result<Result<(), Reject>, Fault> {
+    match member::find(&apply.rows, id)? {
+        None => Ok(Err(Reject::NotFound(format!("worker {id}")))),
+        Some(Member { credential: 0, .. }) => Ok(Err(Reject::Conflict(format!(
+            "node {id} has no credential of its own: it holds the cluster's token, which can only be rotated"
+        )))),
+        Some(member) => {
+            apply.changes.push(Change::Orders(id));
+            REVOKED.put(&mut apply.rows, id, &member.credential).map(Ok)
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Keeps the fields of a later format from taking effect before that format begins.
+
+use cairn_model::proto::v1;
+use cairn_model::rules::format::{ACTORS, CONTAINMENT};
+
+use crate::apply::Apply;
+
+/// Drops the fields of format 8 before that format, as released members do. A released leader cannot refuse them: it
+/// logs the bytes that a follower or a workflow host sends.
+pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
+    use v1::change_access::Change::{CreateNamespace, CreateToken, UpdateNamespace};
+    use v1::command::Kind;
+    if apply.has(CONTAINMENT) {
+        return;
+    }
+    let of_options = |options: &mut v1::TaskOptions| {
+        (options.disconnect_ms, options.volumes_of) = Default::default();
+        (options.network, options.project) = Default::default();
+        if let Some(check) = &mut options.health {
+            check.retries = 0;
+        }
+        for mount in options.package.iter_mut().flat_map(|package| &mut package.mounts) {
+            mount.is_read_only = None;
+        }
+        for it in options.package.iter_mut().flat_map(|package| &mut package.image) {
+            (it.without_init, it.stop_signal, it.is_read_only, it.tmpfs, it.drop_capabilities) = Default::default();
+        }
+        for template in &mut options.templates {
+            (template.owner, template.mode) = Default::default();
+        }
+    };
+    match &mut command.kind {
+        Some(Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
+        Some(Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {
+            spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);
+            spec.images.clear();
+            spec.folder.clear();
+            let guests = spec.steps.iter_mut().flat_map(|step| &mut step.options).flat_map(|it| &mut it.guest);
+            for manifest in guests.flat_map(|guest| &mut guest.imported) {
+                manifest.owner.clear();
+            }
+            for update in spec.service.iter_mut().flat_map(|it| &mut it.update) {
+                update.before_timeout_ms = 0;
+            }
+        }
+        Some(Kind::ChangeNetwork(v1::ChangeNetwork { change: Some(v1::change_network::Change::Create(spec)) })) => {
+            spec.is_for_containers = false
+        }
+        Some(Kind::ChangeTuples(it)) if cairn_model::rules::tuple::format(it) > ACTORS => it.change = None,
+        Some(Kind::ChangeAccess(v1::ChangeAccess { change: Some(CreateToken(create)) })) => create.certifies = false,
+        Some(Kind::KeepHost(keep)) => keep.has_large_limits = false,
+        Some(Kind::ChangeRun(it)) => drop(
+            it.change.take_if(|it| matches!(it, v1::change_run::Change::Pause(_) | v1::change_run::Change::Resume(_))),
+        ),
+        Some(Kind::ChangeDeployment(v1::ChangeDeployment {
+            change: Some(v1::change_deployment::Change::Put(put)),
+        })) => {
+            put.force = true;
+            if let Some(it) = &mut put.deployment {
+                it.headers.clear();
+            }
+        }
+        Some(Kind::RecordRuns(request)) => {
+            for record in &mut request.records {
+                if let Some(v1::run_record::Kind::Progress(it)) = &mut record.kind {
+                    (it.needed, it.stack_trace) = Default::default();
+                }
+            }
+        }
+        Some(Kind::SetWorkerStatus(set)) => set.moves_volumes = false,
+        Some(
+            Kind::RegisterWorker(register) | Kind::RenewWorker(v1::RenewWorker { registered: Some(register), .. }),
+        ) => {
+            register.is_disk_full = false;
+            register.is_disk_short = false;
+        }
+        Some(Kind::OrderVolume(request)) => request.order.iter_mut().for_each(|order| order.is_of_drain = false),
+        Some(Kind::ReportVolumes(report)) => {
+            report.volumes.iter_mut().flat_map(|it| &mut it.manifest).for_each(|manifest| manifest.owner.clear())
+        }
+        Some(Kind::ChangeAccess(v1::ChangeAccess { change: Some(CreateNamespace(row) | UpdateNamespace(row)) })) => {
+            row.store_quota = None
+        }
+        _ => {}
+    }
+}

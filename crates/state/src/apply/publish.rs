@@ -1,0 +1,67 @@
+//! Service discovery: publishes instances' addresses as keys for scripts, CoreDNS's etcd plugin, and Traefik. The keys
+//! change in the same entry as their instances.
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::proto::v1::{Job, JobSpec, Task};
+use cairn_model::rules::publish::{DNS, TRAEFIK, prefix};
+
+use crate::apply::{Apply, kv};
+use crate::rows::publish::{address, best, dns_prefix, keys, kinds, of_place, router, traefik_prefix};
+
+/// The key prefixes under which a job is published for `kind`. An empty `kind` means scripts.
+fn prefixes(job: &str, kind: &str) -> Vec<String> {
+    match kind {
+        DNS => vec![dns_prefix(job)],
+        TRAEFIK => ["services", "routers"].map(|part| traefik_prefix(part, job)).into(),
+        _ => vec![prefix(job)],
+    }
+}
+
+/// Checks that no keys exist yet under the prefixes that a job starts to publish to.
+pub(crate) fn check_free(
+    apply: &Apply<'_>,
+    spec: &JobSpec,
+    before: Option<&JobSpec>,
+) -> Result<Result<(), Reject>, Fault> {
+    let had = before.map(kinds).unwrap_or_default();
+    for kind in kinds(spec).into_iter().filter(|kind| !had.contains(kind)) {
+        for prefix in prefixes(&spec.name, kind) {
+            if let Some(key) = kv::first_key(apply, prefix.as_bytes())? {
+                let key = String::from_utf8_lossy(&key).into_owned();
+                let text = format!(
+                    "job {} would be published under {prefix}, where there is somebody else's key {key}: remove it, or give the job \
+                     another name",
+                    spec.name
+                );
+                return Ok(Err(Reject::Conflict(text)));
+            }
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// Writes the keys of a place, and returns whether it has an address. `others` counts the other published places.
+pub(crate) fn sync<'a>(
+    apply: &mut Apply<'_>,
+    (job, spec): (&Job, &JobSpec),
+    place: u32,
+    tasks: impl Iterator<Item = &'a Task>,
+    others: u64,
+) -> Result<bool, Fault> {
+    let address = best(&apply.head, job, tasks).map(|task| address(&apply.rows, task)).transpose()?.flatten();
+    kv::set_keys(apply, &keys(spec, place, address.as_ref(), others > 0))?;
+    Ok(address.is_some())
+}
+
+/// Removes the keys of a place that `spec` publishes and its successor `after` does not.
+pub(crate) fn remove(apply: &mut Apply<'_>, spec: &JobSpec, after: &JobSpec, place: u32) -> Result<(), Fault> {
+    let kept = kinds(after);
+    let kinds: Vec<_> = kinds(spec).into_iter().filter(|kind| !kept.contains(kind)).collect();
+    let mut keys: Vec<_> = kinds.iter().map(|kind| of_place(&spec.name, place, kind, None)).collect();
+    if kinds.contains(&TRAEFIK)
+        && let Some(service) = spec.service.as_ref()
+    {
+        keys.extend(router(&spec.name, service, false));
+    }
+    kv::set_keys(apply, &keys)
+}

@@ -1,0 +1,201 @@
+//! Volumes: which worker has each, which generation may boot, and the orders that wait for it.
+//!
+//! ```text
+//!   (put) ──► no home ──(assigned)──► home ──(reported)──► made ──(job removed)──► deleted
+//!                ▲                     │                    │ ▲
+//!                └──(ended, and the ───┘                    └─┘ a move, or the adoption of a stranded copy
+//!                    worker has none)
+//! ```
+//!
+//! | file | owns |
+//! |---|---|
+//! | this one | the row, and how it follows its job and its attempts |
+//! | `orders` | the queue of orders, and moves |
+//! | `reserves` | the room that is kept for the instance of a volume that moves |
+//! | [`drain`] | the start and the cancellation of a drain's moves |
+//! | `borrow` | the other tasks that use a service's volume |
+//! | `copies` | what workers report, which copies they discard, and which one a stranded volume adopts |
+//! | `places` | the volumes of services, which outlive their job |
+//! | [`manifest`](cairn_model::rules::volume::manifest) | what a copy says about itself |
+//!
+//! Generations and order tokens come from the counter of fencing tokens, which a restore raises.
+
+mod borrow;
+mod copies;
+pub(crate) mod drain;
+mod orders;
+mod places;
+mod reserves;
+
+use cairn_model::error::Fault;
+use cairn_model::limits::{VOLUME_DIRECTORIES_KEPT, VOLUMES_DELETED_KEPT};
+use cairn_model::proto::v1::{Job, JobSpec, Task, TaskOptions, Volume};
+use cairn_model::rules::format;
+
+pub(crate) use self::copies::{decide, on_heard, on_member_removed, report};
+pub(crate) use self::orders::order;
+pub(crate) use self::places::{delete, ensure};
+pub(crate) use self::reserves::update as update_reserves;
+use crate::apply::{Apply, save};
+use crate::rows::feed::Change;
+use crate::rows::volume::{all, find, find_any, is_stranded, of_task};
+use crate::rows::{self, job, service, task, vm, worker};
+use crate::schema::VOLUME_ROWS;
+use crate::storage::Rows;
+
+/// Stores a row, and updates the job and the workers' work by it.
+fn write(apply: &mut Apply<'_>, volume: &Volume) -> Result<(), Fault> {
+    let before = find_any(&apply.rows, &volume.name)?.unwrap_or_default();
+    let reserves_on = reserves::keep(apply, volume, &before.reserves_on)?;
+    let volume = &Volume { reserves_on, ..volume.clone() };
+    VOLUME_ROWS.put(&mut apply.rows, &volume.name, volume)?;
+    apply.changes.push(Change::Volume);
+    let job = job::find(&apply.rows, &volume.job)?.filter(|job| job.volume == volume.name && job.home != volume.home);
+    if let Some(job) = job {
+        save::job(apply, &Job { home: volume.home, ..job })?;
+    }
+    copies::note_ordered(apply, &before, volume)
+}
+
+/// Does everything that a change of a volume has made possible, and stores it.
+fn settle(apply: &mut Apply<'_>, mut volume: Volume) -> Result<(), Fault> {
+    if is_stranded(&apply.rows, &volume)? {
+        orders::abandon_all(apply, &mut volume, "its worker has left the cluster")?;
+    }
+    copies::adopt_if_stranded(apply, &mut volume)?;
+    orders::advance(apply, &mut volume)?;
+    write(apply, &volume)?;
+    copies::discard_obsolete(apply, &volume)
+}
+
+fn draw_token(apply: &mut Apply<'_>) -> u64 {
+    apply.head.attempts_assigned += 1;
+    apply.head.attempts_assigned
+}
+
+/// Gives the volumes of earlier formats their rows.
+pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    let workers = worker::of_members(&apply.rows)?;
+    for job in job::all(&apply.rows)?.into_iter().filter(|job| !job.volume.is_empty()) {
+        let instances = service::instances(&apply.rows, &job.name)?;
+        // A job keeps its volume when it stops being a VM. The end of an instance without it would not release it.
+        let uses_it = |task: &&Task| {
+            service::has_volume(task) && task.instance.as_ref().is_some_and(|it| it.volume == job.volume)
+        };
+        let attempt =
+            instances.iter().filter(|task| uses_it(task) || !apply.has(format::CONTAINMENT)).find_map(task::current);
+        let holders: Vec<u64> =
+            workers.iter().filter(|one| one.volumes.contains(&job.volume)).map(|one| one.id).collect();
+        // Earlier formats start a VM on any worker that has its volume.
+        let home = match (attempt, &holders[..]) {
+            (Some(attempt), _) => attempt.worker,
+            (None, [only]) => *only,
+            (None, _) => job.home,
+        };
+        let volume = Volume {
+            name: job.volume.clone(),
+            job: job.name.clone(),
+            home,
+            is_made: holders.contains(&home) || job.home > 0 && attempt.is_none(),
+            attempt: attempt.map_or(0, |attempt| attempt.token),
+            deletes_up_to: job.removed.then_some(apply.head.attempts_assigned),
+            ..Volume::default()
+        };
+        write(apply, &volume)?;
+    }
+    Ok(())
+}
+
+/// Strands the volumes that had no home yet when a backup was made. Any worker may have created them since.
+pub(crate) fn on_restored(rows: &mut Rows<'_>) -> Result<(), Fault> {
+    for volume in all(rows)?.into_iter().filter(|volume| volume.home == 0 && !volume.is_deleted) {
+        let volume = Volume { is_made: true, ..volume };
+        VOLUME_ROWS.put(rows, &volume.name, &volume)?;
+    }
+    Ok(())
+}
+
+/// Creates the row of a job's volume, or calls its deletion off.
+pub(crate) fn on_put(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec) -> Result<(), Fault> {
+    if !apply.has(format::VOLUMES) || job.volume.is_empty() {
+        return Ok(());
+    }
+    let volume = match find(&apply.rows, &job.volume)? {
+        Some(volume) => Volume { deletes_up_to: None, ..volume },
+        None => {
+            let is_made = vm::of(spec).is_some_and(|guest| !guest.volume.is_empty());
+            Volume { name: job.volume.clone(), job: job.name.clone(), is_made, ..Volume::default() }
+        }
+    };
+    settle(apply, volume)?;
+    if let Some(settled) = job::find(&apply.rows, &job.name)? {
+        *job = settled;
+    }
+    Ok(())
+}
+
+/// Fixes the generations that the removal of a job deletes. If a backup is restored to this point, a copy that was
+/// used afterwards is newer, and stays.
+pub(crate) fn on_removing(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    let Some(volume) = find(&apply.rows, &job.volume)? else { return Ok(()) };
+    let deletes_up_to = Some(draw_token(apply));
+    write(apply, &Volume { deletes_up_to, ..volume })
+}
+
+/// Deletes the volume of a removed VM.
+pub(crate) fn on_removed(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    let Some(volume) = find(&apply.rows, &job.volume)? else { return Ok(()) };
+    bury(apply, volume)
+}
+
+/// Replaces a row by one that says "deleted".
+fn bury(apply: &mut Apply<'_>, Volume { name, job, place, deletes_up_to, .. }: Volume) -> Result<(), Fault> {
+    settle(apply, Volume { name, job, place, deletes_up_to, is_deleted: true, ..Volume::default() })?;
+    let mut deleted = all(&apply.rows)?;
+    deleted.retain(|volume| volume.is_deleted);
+    deleted.sort_by_key(|volume| volume.deletes_up_to);
+    for oldest in &deleted[..deleted.len().saturating_sub(VOLUMES_DELETED_KEPT)] {
+        VOLUME_ROWS.remove(&mut apply.rows, &oldest.name)?;
+    }
+    Ok(())
+}
+
+/// The task's newest attempt uses the volume. Its worker is the home from now on, because the guest may write before
+/// any report arrives.
+pub(crate) fn on_assigned(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    borrow::note(apply, task)?;
+    let (Some(volume), Some(attempt)) = (of_task(&apply.rows, task)?, task.attempts.last()) else { return Ok(()) };
+    let takes_orders = rows::volume::copies::understands(&apply.rows, attempt.worker)?;
+    write(apply, &Volume { home: attempt.worker, attempt: attempt.token, takes_orders, ..used_by(volume, task) })
+}
+
+/// Notes which data of a project a volume has, so that it is found after the project's jobs were removed.
+fn used_by(mut volume: Volume, task: &Task) -> Volume {
+    let is_own = |it: &&TaskOptions| !it.project.is_empty() && ["", &it.project].contains(&&*volume.project);
+    if let Some(TaskOptions { project, volumes, .. }) = task.options.as_ref().filter(is_own) {
+        volume.project.clone_from(project);
+        volume.directories.retain(|name| !volumes.contains(name));
+        volume.directories.extend_from_slice(volumes);
+        volume.directories.drain(..volume.directories.len().saturating_sub(VOLUME_DIRECTORIES_KEPT));
+    }
+    volume
+}
+
+/// An attempt has ended without creating its volume, so the next may run on any worker.
+pub(crate) fn on_not_created(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    match of_task(&apply.rows, task)?.filter(|volume| !volume.is_made) {
+        Some(volume) => write(apply, &Volume { home: 0, ..volume }),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn on_attempt_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    borrow::note(apply, task)?;
+    let Some(mut volume) = of_task(&apply.rows, task)? else { return Ok(()) };
+    volume.attempt = 0;
+    // A move counts its time without progress from the power-off.
+    for order in &mut volume.orders {
+        order.progress_ms = apply.head.cluster_time_ms;
+    }
+    settle(apply, volume)
+}

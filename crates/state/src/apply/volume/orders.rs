@@ -1,0 +1,258 @@
+//! The orders of a volume, which its home executes one at a time: through the shim while an attempt uses the volume, and
+//! on the manifest otherwise.
+//!
+//! A move has a step for each worker, and no step is destructive before the next is durable:
+//!
+//! ```text
+//!   (suspend) ─► the VM ends ─► source: outgoing ─► target: incoming ─► home switches ─► target: active ─► discard
+//!                                     └───(failed, stalled, cancelled)───► source: active ──────────────► discard
+//! ```
+
+use std::time::Duration;
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::TaskId;
+use cairn_model::limits::{MOVE_PATIENCE, ORDERS_KEPT};
+use cairn_model::proto::v1::volume_order::Verb;
+use cairn_model::proto::v1::{
+    OrderVolume, OrderVolumeReply, Progress, StopJob, Task, Volume, VolumeOrder, VolumeReport,
+};
+use cairn_model::rules::format;
+use cairn_model::rules::volume::invalid;
+use cairn_model::rules::volume::orders::check_order;
+use cairn_model::table::Read;
+use cairn_model::time::ClusterTime;
+
+use super::{draw_token, settle};
+use crate::apply::{Apply, event, job, service, task};
+use crate::rows;
+use crate::rows::network::allocation;
+use crate::rows::volume::orders::admit;
+use crate::rows::volume::target::At;
+use crate::rows::volume::{drain, of_owner};
+
+/// Queues an order of a client, or of a drain.
+pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Result<OrderVolumeReply, Reject>, Fault> {
+    if let Err(reject) = check_order(request) {
+        return Ok(Err(reject));
+    }
+    let VolumeOrder { id, verb, snapshot, disk_only, to, suspends, is_of_drain, .. } =
+        request.order.clone().unwrap_or_default();
+    let mut order = VolumeOrder { id, verb, snapshot, disk_only, to, suspends, is_of_drain, ..VolumeOrder::default() };
+    let name = &request.job;
+    let has_moves = apply.has(format::MOVES);
+    if order.verb() == Verb::CancelMove && !has_moves {
+        return Ok(invalid("verb", format!("{verb}; a client cannot order that")));
+    }
+    let is_instance = has_moves && name.contains('/');
+    let Some(mut volume) = of_owner(&apply.rows, name)?.filter(|volume| volume.place.is_some() == is_instance) else {
+        return Ok(Err(Reject::NotFound(format!(
+            "{} {name}",
+            if is_instance { "volume of" } else { "virtual machine" }
+        ))));
+    };
+    if volume.orders.iter().chain(&volume.finished).any(|known| known.id == id) {
+        return Ok(Ok(OrderVolumeReply { is_queued: true }));
+    }
+    let refuse = |why: String| Ok(Err(Reject::Conflict(format!("{name}: {why}"))));
+    if order.verb() == Verb::CancelMove {
+        if !cancel_moves(apply, &mut volume, |_| true, "it was cancelled")? {
+            return refuse(format!("no move is under way; its volume is on worker {}", volume.home));
+        }
+        volume.finished.push(order);
+        settle(apply, volume)?;
+        return Ok(Ok(OrderVolumeReply { is_queued: true }));
+    }
+    let at = At { rows: &apply.rows, now: ClusterTime(apply.head.cluster_time_ms), has_moves };
+    if is_of_drain && !drain::is_next(&at, &volume, id)? {
+        return refuse("it is not the turn of this volume".into());
+    }
+    if let Err(why) = admit(&at, &volume, &mut order)? {
+        return refuse(why);
+    }
+    if order.verb() == Verb::PowerOff {
+        if let Some(task) = running(&apply.rows, &volume)? {
+            service::write(apply, &Task { kill_wanted: true, ..task })?;
+        }
+        stop_job(apply, &volume, false)?;
+        if !volume.is_made {
+            return Ok(Ok(OrderVolumeReply { is_queued: false }));
+        }
+    }
+    volume.orders.push(order);
+    settle(apply, volume)?;
+    Ok(Ok(OrderVolumeReply { is_queued: true }))
+}
+
+/// Ends some of a volume's moves with an error, and returns whether there was any. The caller settles the volume.
+pub(super) fn cancel_moves(
+    apply: &mut Apply<'_>,
+    volume: &mut Volume,
+    is_meant: impl Fn(&VolumeOrder) -> bool,
+    why: &str,
+) -> Result<bool, Fault> {
+    let mut found = false;
+    // A queued one ends when it is its turn: a suspend before it may be its first step.
+    for order in
+        volume.orders.iter_mut().filter(|order| order.verb() == Verb::Move && order.error.is_empty() && is_meant(order))
+    {
+        order.error = why.into();
+        found = true;
+    }
+    if volume.orders.first().is_some_and(|order| order.token > 0 && !order.error.is_empty()) {
+        finish(apply, volume, why.into())?;
+    }
+    Ok(found)
+}
+
+/// The task whose attempt uses the volume.
+fn running(rows: &impl Read, volume: &Volume) -> Result<Option<Task>, Fault> {
+    let uses = |task: &Task| rows::task::current(task).is_some_and(|attempt| attempt.token == volume.attempt);
+    Ok(rows::service::instances(rows, &volume.job)?.into_iter().find(uses))
+}
+
+/// Stops the volume's job, unless that is being removed: stopping could then delete the row that the caller holds.
+fn stop_job(apply: &mut Apply<'_>, volume: &Volume, suspend: bool) -> Result<(), Fault> {
+    if volume.deletes_up_to.is_none() {
+        let _ = job::stop(apply, &StopJob { name: volume.job.clone(), remove: false, suspend })?;
+    }
+    Ok(())
+}
+
+/// Starts the first order, unless it has started. A volume that is being deleted starts none, which would raise its
+/// generation beyond the deletion.
+pub(super) fn advance(apply: &mut Apply<'_>, volume: &mut Volume) -> Result<(), Fault> {
+    while let Some(order) = volume.orders.first().filter(|order| order.token == 0 && volume.deletes_up_to.is_none()) {
+        let is_move = order.verb() == Verb::Move;
+        if is_move && (order.to == volume.home || !order.error.is_empty()) {
+            pop(apply, volume, order.error.clone(), false)?;
+            continue;
+        }
+        if is_move && order.suspends && volume.attempt > 0 {
+            volume.orders[0].suspends = false;
+            volume.orders.insert(0, VolumeOrder { verb: Verb::Suspend.into(), ..VolumeOrder::default() });
+            continue;
+        }
+        let job = rows::job::find(&apply.rows, &volume.job)?;
+        let spec = job.map(|job| rows::job::spec(&apply.rows, &job)).transpose()?.unwrap_or_default();
+        let order = &mut volume.orders[0];
+        order.shape = allocation::shape(&apply.rows, &spec)?;
+        order.token = draw_token(apply);
+        order.progress_ms = apply.head.cluster_time_ms;
+        if is_move && let Some(task) = running(&apply.rows, volume)? {
+            let _ = task::stop(apply, TaskId(task.id))?;
+        }
+    }
+    Ok(())
+}
+
+/// Moves the first order to the finished ones.
+fn pop(apply: &mut Apply<'_>, volume: &mut Volume, error: String, is_unknown: bool) -> Result<VolumeOrder, Fault> {
+    let order = VolumeOrder { error, is_unknown, progress: None, shape: None, ..volume.orders.remove(0) };
+    if order.id > 0 || !order.error.is_empty() {
+        let (kind, why) = match &*order.error {
+            "" => ("order done", String::new()),
+            error => ("order failed", format!(": {error}")),
+        };
+        let whose =
+            if volume.place.is_some() && order.id > 0 { format!("{}: ", volume.owner()) } else { String::new() };
+        event::note_job(apply, &volume.job, kind, format!("{whose}{}{why}", order.describe()))?;
+        volume.finished.push(order.clone());
+        volume.finished.drain(..volume.finished.len().saturating_sub(ORDERS_KEPT));
+    }
+    Ok(order)
+}
+
+/// Ends the first order, and draws its consequences.
+fn finish(apply: &mut Apply<'_>, volume: &mut Volume, error: String) -> Result<(), Fault> {
+    let is_done = error.is_empty();
+    let order = pop(apply, volume, error, false)?;
+    match order.verb() {
+        Verb::Suspend if order.id > 0 && is_done => stop_job(apply, volume, true)?,
+        // It was the first step of a move.
+        Verb::Suspend if order.id == 0 && !is_done => {
+            pop(apply, volume, format!("the VM could not be suspended: {}", order.error), false)?;
+        }
+        Verb::Move => {
+            sometimes!(is_done, "a volume was moved");
+            if is_done {
+                volume.home = order.to;
+            }
+            push_activation(volume);
+        }
+        Verb::Snapshot | Verb::Restore | Verb::Forget | Verb::Suspend | Verb::PowerOff => {}
+        Verb::Activate | Verb::CancelMove | Verb::Unspecified => {}
+    }
+    Ok(())
+}
+
+/// Has the home make its copy the active one before anything else.
+pub(super) fn push_activation(volume: &mut Volume) {
+    volume.orders.insert(0, VolumeOrder { verb: Verb::Activate.into(), ..VolumeOrder::default() });
+}
+
+/// Ends all orders without a result from their worker.
+pub(super) fn abandon_all(apply: &mut Apply<'_>, volume: &mut Volume, why: &str) -> Result<(), Fault> {
+    while !volume.orders.is_empty() {
+        // Even an order without a token may have been executed: this state may be a restored backup.
+        pop(apply, volume, why.into(), true)?;
+    }
+    Ok(())
+}
+
+/// Takes a worker's report on the first order.
+pub(super) fn on_report(
+    apply: &mut Apply<'_>,
+    volume: &mut Volume,
+    from: u64,
+    report: &VolumeReport,
+) -> Result<(), Fault> {
+    let executor = match volume.orders.first() {
+        Some(order) if volume.is_outgoing() => order.to,
+        _ => volume.home,
+    };
+    // Once an attempt has ended, its home executes the order on the manifest, and a late result would contradict that.
+    let is_current = from == executor && report.attempt == volume.attempt;
+    let Some(order) = volume.orders.first_mut().filter(|order| is_current && order.token == report.token) else {
+        return Ok(());
+    };
+    if let Some(progress) = &report.progress {
+        // A copy that keeps falling back to its checkpoint makes no progress.
+        let before = order.progress.take().unwrap_or_default();
+        let most = before.done_bytes.max(order.most_bytes);
+        if progress.done_bytes > most {
+            order.progress_ms = apply.head.cluster_time_ms;
+        }
+        order.progress = Some(match progress.total_bytes {
+            _ if !apply.has(format::MOVES) => {
+                Progress { done_bytes: progress.done_bytes.max(most), ..progress.clone() }
+            }
+            // A target that was restarted knows the size only once it has reached the source.
+            0 => Progress { trouble: progress.trouble.clone(), ..before },
+            _ => progress.clone(),
+        });
+        order.most_bytes = if apply.has(format::MOVES) { most.max(progress.done_bytes) } else { 0 };
+    }
+    match &report.result {
+        // The source's success is only the first half of a move.
+        Some(result) if result.error.is_empty() && order.verb() == Verb::Move && from != order.to => Ok(()),
+        Some(result) => finish(apply, volume, result.error.clone()),
+        None => Ok(()),
+    }
+}
+
+/// Abandons a move that has stalled, so that the VM can run at its source again.
+pub(super) fn check_stalled(apply: &mut Apply<'_>, mut volume: Volume) -> Result<(), Fault> {
+    let Some(order) = volume.orders.first().filter(|order| order.verb() == Verb::Move) else { return Ok(()) };
+    let idle = Duration::from_millis(apply.head.cluster_time_ms.saturating_sub(order.progress_ms));
+    if order.token == 0 || volume.attempt > 0 || idle < MOVE_PATIENCE {
+        return Ok(());
+    }
+    sometimes!("a move was abandoned");
+    let trouble = order.progress.as_ref().map(|progress| &*progress.trouble).filter(|trouble| !trouble.is_empty());
+    let silent = format!("worker {} does not answer", if volume.is_outgoing() { order.to } else { volume.home });
+    let why = trouble.unwrap_or(&silent);
+    let error = format!("no progress for {} s: {why}", MOVE_PATIENCE.as_secs());
+    finish(apply, &mut volume, error)?;
+    settle(apply, volume)
+}

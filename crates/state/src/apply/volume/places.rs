@@ -1,0 +1,101 @@
+//! The volumes of services: one for each place, with a directory for each name in the specification.
+//!
+//! Only an operator deletes one. A job of the same name finds it again, also after the job was removed.
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::TaskId;
+use cairn_model::proto::v1::volume_order::Verb;
+use cairn_model::proto::v1::{DeleteVolume, DeleteVolumeReply, Task, Volume};
+use cairn_model::rules::format;
+use cairn_model::rules::volume::name_prefix;
+
+use super::{bury, draw_token, write};
+use crate::apply::{Apply, event, task};
+use crate::rows::volume::places::{is_full, of_place};
+use crate::rows::volume::{borrow, find};
+use crate::rows::{self, calendar, job, namespace, service};
+use crate::schema::VOLUME_ROWS;
+
+/// The job and the place that a volume of this name was made for.
+fn owner(name: &str) -> Option<(String, u32)> {
+    let (job, place) = name.rsplit_once('-')?.0.rsplit_once('-')?;
+    Some((job.replacen('_', ":", 1), place.parse().ok()?))
+}
+
+/// Gives a place a volume unless it has one. Returns false if there are too many.
+pub(crate) fn ensure(apply: &mut Apply<'_>, job: &str, place: u32) -> Result<bool, Fault> {
+    if of_place(&apply.rows, job, place)?.is_some() {
+        return Ok(true);
+    }
+    if is_full(&apply.rows)? {
+        return Ok(false);
+    }
+    // No name is used twice, so that the data of a deleted volume never comes back.
+    let mut number = calendar::now(&apply.head).unwrap_or_default().0;
+    let prefix = name_prefix(job, place);
+    while VOLUME_ROWS.contains(&apply.rows, &format!("{prefix}{number}"))? {
+        number += 1;
+    }
+    let name = format!("{prefix}{number}");
+    write(apply, &Volume { name, job: job.into(), place: Some(place), ..Volume::default() })?;
+    Ok(true)
+}
+
+/// The row for a copy that belongs to nothing, if the place that it was made for has no other volume.
+pub(super) fn for_orphan(apply: &Apply<'_>, name: &str) -> Result<Result<Volume, String>, Fault> {
+    let is_job = |job: &str| namespace::check_prefix(job).and_then(|name| job::check_name("job", name)).is_ok();
+    let Some((job, place)) = owner(name).filter(|(job, _)| is_job(job)) else {
+        return Ok(Err("its name is not that of a service's volume, JOB-PLACE-NUMBER".into()));
+    };
+    // Unless its job is stopped, the instance gets another volume as soon as that one is deleted.
+    let stop = if apply.has(format::WORDING) { format!("cairn job stop {job}; ") } else { String::new() };
+    Ok(match of_place(&apply.rows, &job, place)? {
+        Some(other) => {
+            Err(format!("{job}/{place} has the volume {0}; first: {stop}cairn volume delete {0}", other.name))
+        }
+        None => Ok(Volume { name: name.into(), job, place: Some(place), ..Volume::default() }),
+    })
+}
+
+pub(crate) fn delete(
+    apply: &mut Apply<'_>,
+    request: &DeleteVolume,
+) -> Result<Result<DeleteVolumeReply, Reject>, Fault> {
+    let name = &request.name;
+    let Some(volume) = find(&apply.rows, name)? else { return Ok(Err(Reject::NotFound(format!("volume {name}")))) };
+    let conflict = |why: String| Ok(Err(Reject::Conflict(format!("volume {name}: {why}"))));
+    let job = volume.job.clone();
+    let Some(place) = volume.place else {
+        return conflict(format!("it is the disk of the VM {job}; to delete both: cairn vm delete {job}"));
+    };
+    let mut users = service::in_place(&apply.rows, &job, place)?;
+    users.retain(|task: &Task| {
+        !rows::task::is_ended(task) && task.instance.as_ref().is_some_and(|it| it.volume == *name)
+    });
+    if volume.attempt > 0 && users.iter().any(|task| task.instance.as_ref().is_some_and(|it| it.silent)) {
+        let home = volume.home;
+        return conflict(format!(
+            "{job}/{place} may still run on worker {home}; if that is gone for good, first: cairn cluster remove {home}"
+        ));
+    }
+    if volume.attempt > 0 {
+        return conflict(format!("{job}/{place} uses it; stop the job or scale it down first, and wait for the end"));
+    }
+    if let Some(why) = borrow::in_use(&apply.rows, &volume)? {
+        return conflict(why);
+    }
+    if volume.orders.iter().any(|order| order.verb() == Verb::Move) && !request.force {
+        return conflict(format!("it is being moved; wait for that, or: cairn volume move {job}/{place} --cancel"));
+    }
+    if !users.is_empty() && !request.force {
+        return conflict(format!("{job}/{place} waits to start on it; with --force it starts with an empty one"));
+    }
+    sometimes!("the volume of a service was deleted");
+    for task in users {
+        let _ = task::stop(apply, TaskId(task.id))?;
+    }
+    event::note_job(apply, &job, "volume deleted", format!("{name} of {job}/{place}"))?;
+    let deletes_up_to = Some(draw_token(apply));
+    bury(apply, Volume { deletes_up_to, ..volume })?;
+    Ok(Ok(DeleteVolumeReply {}))
+}

@@ -1,0 +1,127 @@
+//! Dispatches user commands on runs, and starts and retries runs.
+
+use bytes::Bytes;
+use cairn_model::error::{AuthReject, Fault, Reject};
+use cairn_model::limits::RUNS_LIVE_MAX;
+use cairn_model::proto::v1::change_run::Change;
+use cairn_model::proto::v1::{
+    ChangeRun, ChangeRunReply, NamespacePermission, Run, RunEntry, RunJob, RunState, StepWorkflow, run_entry,
+};
+
+use super::run::{append, is_durable, put};
+use super::{cancel, host, object, pause, reset, retention, settings, signal};
+use crate::apply::Apply;
+use crate::apply::namespace::account;
+use crate::rows::namespace::account::{Delta, Growth};
+use crate::rows::workflow::find;
+use crate::rows::{self, calendar};
+use crate::schema::{EntryKey, RUN_ENTRIES};
+
+pub(super) type Answer = Result<Result<ChangeRunReply, Reject>, Fault>;
+
+/// The length of a W3C trace context.
+const TRACE_BYTES_MAX: usize = 55;
+
+/// Applies a user's command.
+pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeRun, user: &str) -> Answer {
+    let workflow = &*change.workflow;
+    let id = &*change.id;
+    let has_trace = is_durable(apply) && change.trace.len() <= TRACE_BYTES_MAX;
+    let trace = if has_trace { change.trace.clone() } else { String::new() };
+    let new = Run { workflow: workflow.into(), id: id.into(), key: change.key.clone(), trace, ..Run::default() };
+    match &change.change {
+        Some(Change::Start(it)) => start(apply, new, &it.input),
+        Some(Change::Signal(it)) => signal::signal(apply, new, it),
+        Some(Change::Cancel(it)) => cancel::cancel(apply, workflow, id, it.force),
+        Some(Change::Retry(_)) => pause::change(apply, workflow, id, pause::retry),
+        Some(Change::Pause(_)) => pause::change(apply, workflow, id, pause::pause),
+        Some(Change::Resume(it)) if it.deployment.is_some() && !may_deploy(apply, user, workflow)? => {
+            Ok(Err(AuthReject::Denied.into()))
+        }
+        Some(Change::Resume(it)) => {
+            pause::change(apply, workflow, id, |apply, run| pause::resume(apply, run, it.deployment))
+        }
+        Some(Change::Reset(it)) => reset::reset(apply, workflow, id, it),
+        Some(Change::Delete(_)) => retention::delete(apply, workflow, id),
+        None => Err(Fault::new("the log holds a change of a run that this version does not know; upgrade this member")),
+    }
+}
+
+fn may_deploy(apply: &Apply<'_>, user: &str, service: &str) -> Result<bool, Fault> {
+    let namespace = rows::namespace::account::namespace_of(&apply.rows, service)?;
+    Ok(apply.auth.rights(user).and_then(|it| it.in_namespace(Some(&namespace), NamespacePermission::Deploy)).is_ok())
+}
+
+/// Starts a run, or returns the existing one if this is a retry of its start. `new` has what the starter knows: name,
+/// key, and who waits for it.
+pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Answer {
+    let workflow = &new.workflow;
+    let id = &new.id;
+    if let Some(run) = find(&apply.rows, workflow, id)? {
+        let first = RUN_ENTRIES.get(&apply.rows, EntryKey { run: run.number, position: 0 })?;
+        let is_awaited = new.parent.is_some() || new.job.is_some();
+        let is_same = if is_awaited {
+            new.parent.is_some() && run.parent == new.parent
+        } else {
+            run.generation > 0 || first.is_some_and(|first| first.value == input)
+        };
+        if is_same {
+            return Ok(Ok(ChangeRunReply { number: run.number, ..ChangeRunReply::default() }));
+        }
+        let what = if is_awaited { "exists already" } else { "exists already, with another input" };
+        return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} {what}"))));
+    }
+    if let Err(reject) =
+        retention::make_room(apply, workflow, Growth::Run(input.len() as u64))?.and_then(|()| check_live(apply))
+    {
+        return Ok(Err(reject));
+    }
+    let (version, invocation) = match (object::as_main(apply, &new)?, host::newest(apply, workflow)?) {
+        (Err(reject), _) => return Ok(Err(reject)),
+        (Ok(Some(invocation)), _) => (0, Some(invocation)),
+        (Ok(None), Some(version)) => (version, None),
+        (Ok(None), None) => return Ok(Err(settings::never_served(workflow))),
+    };
+    let input = RunEntry { value: Bytes::copy_from_slice(input), ..RunEntry::default() };
+    let mut run = create(apply, Run { version, invocation, ..new }, input)?;
+    match run.invocation {
+        Some(_) => object::started(apply, &mut run, 0)?,
+        None => settings::admit(apply, &mut run)?,
+    }
+    put(apply, &mut run)?;
+    Ok(Ok(ChangeRunReply { number: run.number, started: true, is_repeat: false }))
+}
+
+/// Numbers a new run, and begins its journal. It is not admitted yet.
+pub(super) fn create(apply: &mut Apply<'_>, new: Run, input: RunEntry) -> Result<Run, Fault> {
+    apply.head.runs_started += 1;
+    apply.head.runs_live += 1;
+    let started_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
+    let mut run = Run { number: apply.head.runs_started, started_at_ms, ..new };
+    run.set_state(RunState::Running);
+    account::add(apply, &run.workflow, Delta::run(&run))?;
+    append(apply, &mut run, RunEntry { kind: run_entry::Kind::Start.into(), ..input })?;
+    Ok(run)
+}
+
+pub(super) fn check_live(apply: &Apply<'_>) -> Result<(), Reject> {
+    if apply.head.runs_live >= RUNS_LIVE_MAX {
+        return Err(Reject::LimitReached { what: "runs that have not ended".into(), limit: RUNS_LIVE_MAX });
+    }
+    Ok(())
+}
+
+/// Starts the run of a job's step.
+pub(crate) fn start_for_job(
+    apply: &mut Apply<'_>,
+    step: &StepWorkflow,
+    id: &str,
+    job: RunJob,
+) -> Result<Result<(), Reject>, Fault> {
+    // Apply draws no random numbers. The time makes the key unique, also after a restore.
+    let now = calendar::now(&apply.head).unwrap_or_default().0;
+    let seed = format!("{}/{id} {now} {}", step.name, apply.rows.digest());
+    let key = xxhash_rust::xxh3::xxh3_128(seed.as_bytes()).to_be_bytes().to_vec().into();
+    let new = Run { workflow: step.name.clone(), id: id.into(), key, job: Some(job), ..Run::default() };
+    Ok(start(apply, new, step.input.as_bytes())?.map(drop))
+}

@@ -1,0 +1,112 @@
+//! Signals, and their idempotency keys.
+
+use bytes::Bytes;
+use cairn_model::error::{Fault, Reject};
+use cairn_model::error_text::NO_MORE_SIGNALS;
+use cairn_model::limits::RUN_SIGNAL_KEYS_MAX;
+use cairn_model::proto::v1::{ChangeRunReply, Run, RunEntry, SignalRun, run_entry};
+use cairn_model::rules::workflow::{Bounds, is_ended};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::change::{Answer, start};
+use super::retention;
+use super::run::{append, is_durable, missing, put, take};
+use crate::apply::Apply;
+use crate::rows::namespace::account::Growth;
+use crate::rows::workflow::find;
+use crate::schema::{EntryKey, RunKey, SIGNAL_KEYS, SIGNAL_ORDER, SignalKey};
+
+/// Appends a signal to the journal of the run that `new` names, or that it becomes.
+pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Answer {
+    let workflow = new.workflow.clone();
+    let id = new.id.clone();
+    let key = RunKey::of(&new);
+    let hashes = if is_durable(apply) { Hashes::of(signal) } else { None };
+    if let Some(hashes) = &hashes
+        && let Some(run) = find(&apply.rows, &workflow, &id)?
+        && let Some(earlier) = SIGNAL_KEYS.get(&apply.rows, SignalKey { run: run.number, hash: hashes.key })?
+    {
+        sometimes!("a signal came again with its idempotency key");
+        let reused = format!("run {workflow}/{id} has another signal with the key {:?}", signal.idempotency_key);
+        let repeat = ChangeRunReply { number: run.number, started: false, is_repeat: true };
+        return Ok(if earlier == hashes.signal { Ok(repeat) } else { Err(Reject::Conflict(reused)) });
+    }
+    if let Err(reject) = retention::make_room(apply, &workflow, Growth::Signal(signal.value.len() as u64))? {
+        return Ok(Err(reject));
+    }
+    let mut started = false;
+    if let Some(input) = &signal.start
+        && find(&apply.rows, &workflow, &id)?.is_none()
+    {
+        match start(apply, new, input)? {
+            Ok(_) => started = true,
+            Err(reject) => return Ok(Err(reject)),
+        }
+    }
+    let Some(run) = find(&apply.rows, &workflow, &id)? else { return Ok(Err(missing(&workflow, &id))) };
+    if is_ended(&run) {
+        return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} has ended"))));
+    }
+    if let Err(reject) = check_room(apply, &run, signal.value.len()) {
+        return Ok(Err(reject));
+    }
+    let Some(mut run) = take(apply, &key)? else { return Ok(Err(missing(&workflow, &id))) };
+    let kind = run_entry::Kind::Signal.into();
+    let name = signal.name.clone();
+    let value = Bytes::copy_from_slice(&signal.value);
+    append(apply, &mut run, RunEntry { kind, name, value, ..RunEntry::default() })?;
+    if let Some(hashes) = &hashes {
+        remember(apply, &mut run, hashes)?;
+    }
+    put(apply, &mut run)?;
+    Ok(Ok(ChangeRunReply { number: run.number, started, is_repeat: false }))
+}
+
+/// The last tenth of a journal is reserved for a workflow's own records. A call gets its signal even so, and fails at its
+/// limit, because it would otherwise hold its object for ever.
+pub(super) fn check_room(apply: &Apply<'_>, run: &Run, bytes: usize) -> Result<(), Reject> {
+    let most = Bounds::of(run, apply.head.format);
+    let tenths = if run.invocation.is_some() && most == Bounds::LARGE { 11 } else { 9 };
+    if run.entries >= most.entries / 10 * tenths || run.bytes + bytes as u64 > most.bytes / 10 * tenths {
+        let what = format!("the journal of {}/{} is nearly full: {} entries", run.workflow, run.id, run.entries);
+        return Err(Reject::Conflict(format!("{what}, {} bytes; {NO_MORE_SIGNALS}", run.bytes)));
+    }
+    Ok(())
+}
+
+/// What is remembered of a signal with an idempotency key.
+struct Hashes {
+    key: [u8; 16],
+    signal: [u8; 16],
+}
+
+impl Hashes {
+    fn of(signal: &SignalRun) -> Option<Self> {
+        (!signal.idempotency_key.is_empty()).then(|| Self {
+            key: xxh3_128(signal.idempotency_key.as_bytes()).to_be_bytes(),
+            signal: xxh3_128(&[signal.name.as_bytes(), &[0], &signal.value].concat()).to_be_bytes(),
+        })
+    }
+}
+
+/// Stores an idempotency key, in place of the oldest if the run has `RUN_SIGNAL_KEYS_MAX`.
+fn remember(apply: &mut Apply<'_>, run: &mut Run, hashes: &Hashes) -> Result<(), Fault> {
+    let slot = SIGNAL_ORDER.at(EntryKey { run: run.number, position: run.signal_keys % RUN_SIGNAL_KEYS_MAX });
+    if let Some(oldest) = slot.get(&apply.rows)? {
+        SIGNAL_KEYS.remove(&mut apply.rows, SignalKey { run: run.number, hash: oldest })?;
+    }
+    run.signal_keys += 1;
+    slot.put(&mut apply.rows, &hashes.key)?;
+    SIGNAL_KEYS.put(&mut apply.rows, SignalKey { run: run.number, hash: hashes.key }, &hashes.signal)
+}
+
+pub(super) fn forget_keys(apply: &mut Apply<'_>, run: &Run) -> Result<(), Fault> {
+    let count = run.signal_keys.min(RUN_SIGNAL_KEYS_MAX) as usize;
+    for row in SIGNAL_ORDER.under(run.number).take(&apply.rows, count)? {
+        row.slot.remove(&mut apply.rows)?;
+    }
+    for row in SIGNAL_KEYS.under(run.number).take(&apply.rows, count)? {
+        row.slot.remove(&mut apply.rows)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,64 @@
+//! Runs that wait for their namespace's quota of stored bytes. They are stuck meanwhile, because a host that asked again
+//! would repeat a step each time.
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::SMALL_RUN_BYTES;
+use cairn_model::proto::v1::run_record::Kind;
+use cairn_model::proto::v1::{Run, RunRecord};
+use cairn_model::rules::workflow::growth;
+use cairn_model::rules::workflow::object::OWN_TIMER;
+
+use super::run::{began_ms, clear_timers, set_timer, since};
+use super::{quarantine, record};
+use crate::apply::Apply;
+use crate::rows::namespace::account::{self, Growth};
+
+/// The pause between two checks is a quarter of the wait so far, within these bounds.
+const RECHECK_MIN_MS: u64 = 5_000;
+const RECHECK_MAX_MS: u64 = 60_000;
+
+/// The bytes that a record adds, and the quota's refusal of them, if they do not fit.
+pub(super) fn shortage(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> Result<Option<(u64, Reject)>, Fault> {
+    let ends = match &record.kind {
+        Some(Kind::Progress(it)) => it.operations.is_empty(),
+        kind => matches!(kind, Some(Kind::End(_))),
+    };
+    // The journal of an ended run does not count.
+    let more = growth(record).saturating_sub(if ends { run.bytes } else { 0 });
+    if more == 0 || run.bytes + more <= SMALL_RUN_BYTES || record.number <= run.recorded {
+        return Ok(None);
+    }
+    Ok(check(apply, run, more)?.err().map(|reject| (more, reject)))
+}
+
+fn check(apply: &Apply<'_>, run: &Run, more: u64) -> Result<Result<(), Reject>, Fault> {
+    // A compensation may use the reserve that lets a run get its last signal.
+    let growth = if run.cancelled && more <= SMALL_RUN_BYTES { Growth::Signal(more) } else { Growth::Journal(more) };
+    account::check(&apply.rows, &run.workflow, growth)
+}
+
+/// Stops a run until `bytes` fit.
+pub(super) fn wait(apply: &mut Apply<'_>, run: &mut Run, bytes: u64, reject: &Reject) -> Result<(), Fault> {
+    record::be_stuck(run, &format!("{reject}; it goes on when you free some or raise that"));
+    run.lacking_bytes = bytes;
+    run.waits_since_ms = began_ms(apply);
+    set_timer(apply, run, OWN_TIMER, RECHECK_MIN_MS)
+}
+
+/// Resumes a waiting run if its bytes fit.
+pub(super) fn on_timer(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    match check(apply, run, run.lacking_bytes)? {
+        Ok(()) if !run.is_paused => quarantine::resume(apply, run),
+        _ => set_timer(
+            apply,
+            run,
+            OWN_TIMER,
+            (since(apply, run.waits_since_ms) / 4).clamp(RECHECK_MIN_MS, RECHECK_MAX_MS),
+        ),
+    }
+}
+
+/// Ends the wait, if there is one.
+pub(super) fn stop_waiting(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    if std::mem::take(&mut run.lacking_bytes) > 0 { clear_timers(apply, run, OWN_TIMER) } else { Ok(()) }
+}

@@ -1,0 +1,53 @@
+//! Derives the task of an instance from a version of its service.
+
+use cairn_model::error::Fault;
+use cairn_model::proto::v1::{Instance, Job, JobSpec, Task, TaskOptions, TaskSpec};
+use cairn_model::rules::service::{owns_volume, program_of, volume_names};
+use cairn_model::table::Read;
+
+use super::in_place;
+use crate::rows::{publish, task, volume};
+
+/// The task that an instance of a version would be in a place.
+pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, place: u32) -> Result<Task, Fault> {
+    let step = spec.steps.first().cloned().unwrap_or_default();
+    let service = spec.service.clone().unwrap_or_default();
+    let has_volumes = !volume_names(spec).is_empty();
+    let task = TaskSpec { name: format!("{}/{place}", job.name), ..step.task.unwrap_or_default() };
+    // An instance with a volume is never replaced on another worker, so it needs no lease to be the only one.
+    let mut options = TaskOptions { lasts: !service.exclusive || has_volumes, ..step.options.unwrap_or_default() };
+    let (volume, home) = match has_volumes {
+        true if owns_volume(spec, place) => {
+            options.volumes_of.clear();
+            volume::of_place(rows, &job.name, place)?.map(|volume| (volume.name, volume.home)).unwrap_or_default()
+        }
+        true => Default::default(),
+        false => (job.volume.clone(), job.home),
+    };
+    let pinned_to = if service.on_all_workers { place.into() } else { 0 };
+    let spread = service.spread;
+    let program = program_of(spec);
+    let instance = Instance { place, version, spread, volume, home, pinned_to, program, ..Instance::default() };
+    let options = (options != TaskOptions::default()).then_some(options);
+    let mut task =
+        Task { spec: Some(task), options, job: job.name.clone(), instance: Some(instance), ..Task::default() };
+    if task::shares_ports(&task) {
+        // Clients know the published port by its worker's address.
+        let stays = |old: &&Task| old.instance.as_ref().is_some_and(|it| !it.is_misplaced && !it.silent);
+        let there = in_place(rows, &job.name, place)?;
+        let running =
+            there.iter().filter(stays).filter_map(|old| Some((!publish::is_fit(old), old.id, task::current(old)?)));
+        let worker = running.min_by_key(|(is_unfit, id, _)| (*is_unfit, *id)).map(|(.., attempt)| attempt.worker);
+        if let Some(instance) = &mut task.instance {
+            instance.follows_on = worker.unwrap_or(0);
+        }
+    }
+    Ok(task)
+}
+
+/// What every instance of a version asks of its worker.
+pub(crate) fn unplaced(spec: &JobSpec) -> Task {
+    let step = spec.steps.first().cloned().unwrap_or_default();
+    let task = step.task.map(|task| TaskSpec { name: spec.name.clone(), ..task });
+    Task { spec: task, options: step.options, ..Task::default() }
+}

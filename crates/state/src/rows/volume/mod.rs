@@ -1,0 +1,117 @@
+//! Reads volumes, and decides whether an attempt may use one.
+
+pub(crate) mod borrow;
+pub(crate) mod copies;
+pub mod drain;
+pub(crate) mod orders;
+pub(crate) mod places;
+pub(crate) mod reserves;
+pub(crate) mod target;
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::NodeId;
+use cairn_model::proto::v1::volume_order::Verb;
+use cairn_model::proto::v1::{Job, JobSpec, Placement, Shape, Task, Volume};
+pub use cairn_model::rules::volume::orders::check_snapshot_name;
+use cairn_model::table::Read;
+
+pub use self::copies::{list, work};
+pub use self::places::is_full;
+pub(crate) use self::places::of_place;
+use crate::rows::{job, member, service, vm};
+use crate::schema::VOLUME_ROWS;
+
+/// A volume, unless it is deleted or the state is older than format 7.
+pub fn find(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
+    Ok(find_any(rows, name)?.filter(|volume| !volume.is_deleted))
+}
+
+/// The volume of a VM, or of an instance such as `db/0`.
+pub fn of_owner(rows: &impl Read, owner: &str) -> Result<Option<Volume>, Fault> {
+    match service::instance_of(owner) {
+        Some((job, place)) => of_place(rows, job, place),
+        None => find(rows, &job::find(rows, owner)?.unwrap_or_default().volume),
+    }
+}
+
+pub(crate) fn find_any(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
+    if name.is_empty() { Ok(None) } else { VOLUME_ROWS.get(rows, name) }
+}
+
+/// All rows, those of deleted volumes included.
+pub(crate) fn all(rows: &impl Read) -> Result<Vec<Volume>, Fault> {
+    VOLUME_ROWS.all().values(rows)
+}
+
+pub(crate) fn of_task(rows: &impl Read, task: &Task) -> Result<Option<Volume>, Fault> {
+    match &task.instance {
+        Some(instance) if service::has_volume(task) => find(rows, &instance.volume),
+        _ => Ok(None),
+    }
+}
+
+/// Whether the volume exists, or may, and its home has left the cluster.
+pub(crate) fn is_stranded(rows: &impl Read, volume: &Volume) -> Result<bool, Fault> {
+    Ok((volume.home > 0 || volume.is_made) && !member::is_live(rows, NodeId(volume.home))?)
+}
+
+/// Gives a pending task the present state of its volume, by which it is placed.
+pub fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
+    borrow::attach(rows, task)?;
+    let (Some(volume), Some(instance)) = (of_task(rows, task)?, task.instance.as_mut()) else { return Ok(()) };
+    let waits_for = obstacle(rows, &volume)?;
+    instance.home = volume.home;
+    instance.placement = Some(Placement { generation: volume.generation, is_made: volume.is_made, waits_for });
+    Ok(())
+}
+
+/// Why no attempt can use a volume now; empty if one can.
+fn obstacle(rows: &impl Read, volume: &Volume) -> Result<String, Fault> {
+    Ok(match volume.orders.first() {
+        _ if is_stranded(rows, volume)? => format!(
+            "its volume {} is on no worker of this cluster; bring that worker back, or see: cairn volume list",
+            volume.name
+        ),
+        Some(order) if order.verb() == Verb::Move => format!("its volume is being moved to worker {}", order.to),
+        Some(order) => format!("worker {} has yet to {}", volume.home, order.describe()),
+        None => String::new(),
+    })
+}
+
+/// Why the volume of an [attached](attach) task lets no attempt start.
+pub fn waits_for(task: &Task) -> Option<&str> {
+    let own = || Some(&*task.instance.as_ref()?.placement.as_ref()?.waits_for);
+    task.borrowed.as_ref().map(|borrowed| &*borrowed.waits_for).or_else(own).filter(|cause| !cause.is_empty())
+}
+
+/// Refuses a specification that would lose data of the job's volume.
+pub(crate) fn check_put(rows: &impl Read, job: Option<&Job>, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
+    let Some(guest) = vm::of(spec) else { return Ok(Ok(())) };
+    let conflict = |why: String| Ok(Err(Reject::Conflict(format!("{}: {why}", spec.name))));
+    let own = job.map_or("", |job| &job.volume);
+    let wanted = &guest.volume;
+    if !wanted.is_empty() && wanted != own {
+        if !own.is_empty() {
+            return conflict(format!("its volume is {own}, and cannot become {wanted}"));
+        }
+        if let Some(other) = find(rows, wanted)? {
+            return conflict(format!("the volume {wanted} belongs to {}", other.job));
+        }
+        if copies::of_volume(rows, wanted)?.iter().all(|(_, copy)| copy.is_directory) {
+            return conflict(format!("no worker has a volume {wanted} with a disk; see: cairn volume list"));
+        }
+    }
+    let Some(Volume { manifest: Some(manifest), attempt, .. }) = find(rows, own)? else { return Ok(Ok(())) };
+    // After a rollback the specification in force may name a smaller size than the disk has.
+    let in_force = job.map(|job| job::spec(rows, job)).transpose()?;
+    let is_resized = in_force.as_ref().and_then(vm::of).is_none_or(|before| before.disk_bytes != guest.disk_bytes);
+    // Sizes are rounded up to whole sectors.
+    if is_resized && guest.disk_bytes > 0 && guest.disk_bytes.next_multiple_of(512) < manifest.disk_bytes {
+        let [wanted, has] = [guest.disk_bytes, manifest.disk_bytes].map(|bytes| bytes >> 20);
+        return conflict(format!("its disk has {has} MiB, and cannot shrink to {wanted} MiB"));
+    }
+    match manifest.check_saved_memory(&Shape::of(guest)) {
+        Err(why) if attempt == 0 => conflict(why),
+        _ => Ok(Ok(())),
+    }
+}

@@ -1,0 +1,72 @@
+//! Finds the instances that serve a job's deployments.
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::JOB_DEPLOYMENTS_MAX;
+use cairn_model::proto::v1::{Deployment, Job, JobDeployment, JobSpec, Task, TaskPhase};
+use cairn_model::rules::service::program_of;
+use cairn_model::rules::task;
+use cairn_model::table::Read;
+
+use super::Refusable;
+use crate::rows::{job, publish, service};
+
+/// The program of one of a job's versions; 0 if that is no deployment.
+pub(crate) fn program_at(rows: &impl Read, job: &Job, version: u64) -> Result<u64, Fault> {
+    Ok(job::version(rows, &job.name, version)?.as_ref().map_or(0, program_of))
+}
+
+/// A deployment's job, and what that has of it.
+pub(crate) fn entry(rows: &impl Read, of: &Deployment) -> Result<Option<(Job, JobDeployment)>, Fault> {
+    let job = job::find(rows, &of.job)?.unwrap_or_default();
+    Ok(job.deployments.iter().find(|it| it.id == of.id).copied().map(|entry| (job, entry)))
+}
+
+/// Whether an instance can take calls of this program.
+pub fn serves(task: &Task, program: u64) -> bool {
+    let instance = task.instance.as_ref().filter(|it| it.program == program);
+    let is_healthy = instance.is_some_and(|it| it.healthy && !it.silent);
+    is_healthy && task.phase() == TaskPhase::Running && !task::is_ending(task)
+}
+
+/// Where attempts at a job's deployment go: to retired instances only if it has no others.
+pub fn urls(rows: &impl Read, of: &Deployment) -> Result<Vec<String>, Fault> {
+    let Some((job, entry)) = entry(rows, of)? else { return Ok(Vec::new()) };
+    let is_retired = |task: &Task| task.instance.as_ref().is_some_and(|it| it.retired_ms > 0);
+    let serving = service::outline(rows, &job.name)?.into_iter().filter(|task| serves(task, entry.program));
+    let (retired, mut chosen): (Vec<_>, Vec<_>) = serving.partition(is_retired);
+    // During an update, all instances of the old program share its calls.
+    if chosen.is_empty() || program_at(rows, &job, job.version)? != entry.program {
+        chosen.extend(retired);
+    }
+    chosen.iter().filter_map(|task| publish::url(rows, task, &of.port).transpose()).collect()
+}
+
+/// The instances of a deployment's job that are known to run, also those that are unhealthy or stopping.
+pub fn running_urls(rows: &impl Read, of: &Deployment) -> Result<Vec<String>, Fault> {
+    let mut instances = service::outline(rows, &of.job)?;
+    instances.retain(|task| task.instance.as_ref().is_some_and(|it| !it.silent));
+    instances.iter().filter_map(|task| publish::url(rows, task, &of.port).transpose()).collect()
+}
+
+/// Refuses a version that would end a job's deployments, or keep too many.
+pub(crate) fn check_version(rows: &impl Read, job: &Job, spec: &JobSpec) -> Refusable<()> {
+    let name = &job.name;
+    let program = program_of(spec);
+    let why = match job.deployments.first() {
+        Some(_) if program == 0 && program_at(rows, job, job.good_version)? != 0 => {
+            format!("job {name} is a deployment, and this version is none; first: cairn job stop --remove {name}")
+        }
+        Some(oldest)
+            if job.deployments.len() >= JOB_DEPLOYMENTS_MAX
+                && job.deployments.iter().all(|it| it.program != program) =>
+        {
+            format!(
+                "job {name} keeps {JOB_DEPLOYMENTS_MAX} versions for their runs, which is the limit; wait for the runs \
+                 of one, or give them up: cairn deployment remove {} --force",
+                oldest.id
+            )
+        }
+        _ => return Ok(Ok(())),
+    };
+    Ok(Err(Reject::Conflict(why)))
+}
