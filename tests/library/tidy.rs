@@ -19,7 +19,7 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
 /// The lower layers of modules within a crate, lowest first. The crate's other modules are above them.
 const LAYERS: &[(&str, &[&[&str]])] = &[
     ("model", &[&["ids", "time", "limits", "error", "entry", "mark", "natural"], &["io", "proto", "spans"]]),
-    ("state", &[&["storage"], &["schema"], &["command"], &["rows"], &["check"], &["apply"]]),
+    ("state", &[&["storage"], &["schema"], &["command"], &["wording"], &["rows"], &["check"], &["apply"]]),
     ("worker", &[&["supervisor"]]),
     ("sdk", &[&["client"]]),
     ("node", &[&["certificate"], &["remote"], &["api"]]),

@@ -65,7 +65,7 @@ fn registers(format: u32, name: &str) -> bool {
     let mut change = |change| world.execute(Kind::ChangeDeployment(ChangeDeployment { change: Some(change) }));
     change(change_deployment::Change::Register(register));
     let removal = change(change_deployment::Change::Remove(RemoveDeployment { id: 1, force: false }));
-    !matches!(removal, reply::Kind::Rejection(Rejection { kind: Some(rejection::Kind::NotFound(_)) }))
+    !matches!(removal, reply::Kind::Rejection(Rejection { kind: Some(rejection::Kind::NotFound(_)), .. }))
 }
 
 #[test]

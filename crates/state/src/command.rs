@@ -89,19 +89,27 @@ pub fn rejection(reject: &Reject) -> v1::Rejection {
         Reject::WorkerOffline(worker) => Kind::WorkerOffline(worker.0),
         Reject::Invalid { field, why } => Kind::Invalid(rejection::Invalid { field: field.clone(), why: why.clone() }),
     };
-    v1::Rejection { kind: Some(kind) }
+    v1::Rejection { kind: Some(kind), detail: None }
 }
 
-/// Cuts the text of a refusal to `bytes`.
+/// Cuts the text of a refusal to `bytes`, and drops a code whose fields are longer.
 pub(crate) fn shorten_refusal(reply: &mut v1::Reply, bytes: usize) {
-    use rejection::{Invalid, Kind, Limit};
-    let Some(reply::Kind::Rejection(v1::Rejection { kind: Some(kind) })) = &mut reply.kind else { return };
-    if let Kind::NotFound(text)
-    | Kind::Conflict(text)
-    | Kind::Invalid(Invalid { why: text, .. })
-    | Kind::Limit(Limit { what: text, .. }) = kind
-    {
+    let Some(reply::Kind::Rejection(v1::Rejection { kind: Some(kind), detail })) = &mut reply.kind else { return };
+    detail.take_if(|detail| detail.fields.len() > bytes);
+    if let Some(text) = refusal_text(kind) {
         text.truncate(cut(text, bytes).len());
+    }
+}
+
+/// The free text of a refusal, if its kind has one.
+pub(crate) fn refusal_text(kind: &mut rejection::Kind) -> Option<&mut String> {
+    use rejection::{Invalid, Kind, Limit};
+    match kind {
+        Kind::NotFound(text)
+        | Kind::Conflict(text)
+        | Kind::Invalid(Invalid { why: text, .. })
+        | Kind::Limit(Limit { what: text, .. }) => Some(text),
+        _ => None,
     }
 }
 

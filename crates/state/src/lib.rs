@@ -10,6 +10,7 @@
 //! | `storage` | the database, the write buffer, the digest, and the encodings of keys and values |
 //! | [`schema`] | the key type and the value type of each kind of row |
 //! | [`command`] | validated commands, and refusals as replies |
+//! | `wording` | the codes of events and refusals, their texts, and the sentences that released formats store |
 //! | `rows` | the queries of each domain, which this crate exports as [`job`], [`task`] and so on |
 //! | [`check`] | the invariants between tables |
 //! | `apply` | the commands of each domain |
@@ -27,6 +28,7 @@ pub mod machine;
 mod rows;
 pub mod schema;
 mod storage;
+mod wording;
 
 pub use cairn_model::rules::{format, kind, schedule};
 

@@ -126,7 +126,9 @@ fn answer(reply: &[u8]) -> Answer {
         reply::Kind::Put(put) => Answer::Put(put.header.unwrap().revision as u64),
         reply::Kind::DeleteRange(delete) => Answer::Deleted(delete.deleted > 0),
         reply::Kind::Compact(_) => Answer::Compacted(true),
-        reply::Kind::Rejection(v1::Rejection { kind: Some(v1::rejection::Kind::Keys(_)) }) => Answer::Compacted(false),
+        reply::Kind::Rejection(v1::Rejection { kind: Some(v1::rejection::Kind::Keys(_)), .. }) => {
+            Answer::Compacted(false)
+        }
         reply::Kind::SweepVersions(_) => Answer::Swept,
         other => panic!("unexpected {other:?}"),
     }

@@ -48,6 +48,8 @@ impl EventsCommand {
 
 fn print_events(output: Output, events: &[Event], with_head: bool) {
     let document = |event: &Event| {
+        let detail = event.detail.as_ref();
+        let fields = detail.and_then(|detail| serde_json::from_str::<serde_json::Value>(&detail.fields).ok());
         json!({
             "number": event.number,
             "at_ms": event.at_ms,
@@ -58,6 +60,8 @@ fn print_events(output: Output, events: &[Event], with_head: bool) {
             "workflow": event.workflow,
             "run": event.run,
             "text": event.text,
+            "code": detail.map(|detail| &detail.code),
+            "fields": fields,
         })
     };
     let row = |event: &Event| {

@@ -245,7 +245,7 @@ impl Driver {
                 assert_eq!(reply.phase(), after.tasks[&id].phase());
                 assert_eq!(task::current(&after.tasks[&id]).is_none(), ended);
             }
-            reply::Kind::Rejection(v1::Rejection { kind: Some(v1::rejection::Kind::Fenced(fenced)) }) => {
+            reply::Kind::Rejection(v1::Rejection { kind: Some(v1::rejection::Kind::Fenced(fenced)), .. }) => {
                 assert!(!under_way && fenced == token);
                 assert_eq!(
                     (before.tasks, before.workers),
@@ -534,7 +534,7 @@ fn what_was_said_in_another_life_does_not_last() {
     let registered = Some(of_life(2, &["gpu"]));
     let renewed =
         driver.apply(Kind::RenewWorker(v1::RenewWorker { worker: 1, epoch: 2, registered, ..Default::default() }));
-    let refused = v1::Rejection { kind: Some(v1::rejection::Kind::WorkerOffline(1)) };
+    let refused = v1::Rejection { kind: Some(v1::rejection::Kind::WorkerOffline(1)), detail: None };
     assert_eq!(renewed.kind, Some(reply::Kind::Rejection(refused)));
     driver.apply(Kind::RegisterWorker(of_life(2, &["gpu"])));
     assert_eq!(now(&driver), (WorkerStatus::Online, vec!["gpu".to_owned()]));

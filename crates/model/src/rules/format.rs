@@ -1,11 +1,12 @@
-//! The formats of the state, and the first format of each feature. `cairn_state::format` says how a cluster changes its format.
+//! The formats of the state, and the first format of each feature. `apply/upgrade.rs` in `cairn-state` says how a
+//! cluster changes its format.
 
 use std::ops::RangeInclusive;
 
 pub use crate::limits::FORMAT_FIRST as FIRST;
 
 /// The newest format that this version supports.
-pub const NEWEST: u32 = 8;
+pub const NEWEST: u32 = 9;
 /// The first format with random session ids, and with bounds on cached replies and on an entry's reads.
 pub const BOUNDED: u32 = 3;
 /// The first format with calendar time.
@@ -58,6 +59,8 @@ pub const LARGE_RUNS: u32 = 8;
 pub const FOLDERS: u32 = 8;
 /// The first format whose events and refusals use the terms of the manual.
 pub const WORDING: u32 = 8;
+/// The first format that stores events and refusals as codes with fields.
+pub const CODES: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -15,6 +15,7 @@ use cairn_model::time::ClusterTime;
 use crate::apply::{Apply, event, room, save, service, task};
 use crate::rows::room::Share;
 use crate::rows::{self, namespace, scheduling, vm, volume, worker};
+use crate::wording::{EventDetail, TaskTitle};
 
 /// Returns how many tasks were assigned.
 pub(crate) fn apply(apply: &mut Apply<'_>, request: &AssignTasks) -> Result<u64, Fault> {
@@ -172,13 +173,12 @@ fn preempt(apply: &mut Apply<'_>, id: TaskId, claim: &Claim) -> Result<(), Fault
     service::write(apply, &victim)?;
     // An event without a job is shown to those who may view the default namespace.
     let is_named = !victim.job.is_empty() || !rows::task::name(&victim).contains(':');
-    let name = if is_named { rows::task::name(&victim).into() } else { format!("task {id}") };
     let is_neighbour = |it: &Task| is_named && namespace::of_task(it) == namespace::of_task(&victim);
     let claimant = rows::task::find(&apply.rows, TaskId(claim.task))?.filter(is_neighbour);
-    let claimant = claimant.map_or_else(|| format!("task {}", claim.task), |it| rows::task::name(&it).into());
-    let title = event::worker_title(apply, NodeId(claim.worker))?;
-    let text = format!("{name} on worker {title} is stopped for {claimant}, whose priority is higher");
-    let kind = "preempted".into();
-    let job = victim.job;
-    event::note(apply, Event { kind, job, task: id.0, worker: claim.worker, text, ..Event::default() })
+    let detail = EventDetail::TaskPreempted {
+        task: TaskTitle { id: id.0, name: if is_named { Some(rows::task::name(&victim)) } else { None } },
+        worker: event::worker_title(apply, NodeId(claim.worker))?,
+        by: TaskTitle { id: claim.task, name: claimant.as_ref().map(rows::task::name) },
+    };
+    event::note(apply, Event { job: victim.job.clone(), task: id.0, worker: claim.worker, ..Event::default() }, detail)
 }

@@ -8,14 +8,17 @@ use cairn_model::ids::NodeId;
 use cairn_model::limits::{EVENTS_KEPT, JOB_EVENTS_KEPT};
 use cairn_model::proto::v1::{self, Event, Task};
 use cairn_model::rules::format;
+use cairn_model::rules::scheduling::label;
 
 use crate::apply::Apply;
 use crate::rows::event::numbers_of_job;
 use crate::rows::{calendar, worker};
 use crate::schema::{EVENTS, JOB_EVENTS, JobKey};
+use crate::wording::{EventDetail, WorkerTitle};
 
 /// Records an event, filling in its number and time. Deletes the oldest beyond the limit.
-pub(crate) fn note(apply: &mut Apply<'_>, event: Event) -> Result<(), Fault> {
+pub(crate) fn note(apply: &mut Apply<'_>, subjects: Event, detail: EventDetail<'_>) -> Result<(), Fault> {
+    let Some(event) = detail.stored(apply.head.format, subjects) else { return Ok(()) };
     apply.head.events += 1;
     let number = apply.head.events;
     let at_ms = calendar::now(&apply.head).unwrap_or_default().0;
@@ -31,20 +34,25 @@ pub(crate) fn note_leader(apply: &mut Apply<'_>, noted: &v1::NoteLeader) -> Resu
     let v1::NoteLeader { leader, term, reason } = noted;
     if *term == apply.head.applied_term && *term != apply.head.noted_term {
         apply.head.noted_term = *term;
-        note_node(apply, *leader, "leader", format!("member {leader} leads in term {term} ({reason})"))?;
+        note_node(apply, *leader, EventDetail::LeaderElected { leader: *leader, term: *term, reason })?;
     }
     Ok(v1::NoteLeaderReply {})
 }
 
 /// Records an event about a member or a worker, if the format supports that.
-pub(crate) fn note_node(apply: &mut Apply<'_>, worker: u64, kind: &str, text: String) -> Result<(), Fault> {
-    let event = Event { kind: kind.into(), worker, text, ..Event::default() };
-    if apply.has(format::CLUSTER_EVENTS) { note(apply, event) } else { Ok(()) }
+pub(crate) fn note_node(apply: &mut Apply<'_>, worker: u64, detail: EventDetail<'_>) -> Result<(), Fault> {
+    if apply.has(format::CLUSTER_EVENTS) {
+        note(apply, Event { worker, ..Event::default() }, detail)?;
+    }
+    Ok(())
 }
 
-/// Names a worker in an event's text.
-pub(crate) fn worker_title(apply: &Apply<'_>, id: NodeId) -> Result<String, Fault> {
-    if apply.has(format::WORDING) { worker::title_of(&apply.rows, id) } else { Ok(id.to_string()) }
+/// A worker as the field of an event.
+pub(crate) fn worker_title(apply: &Apply<'_>, id: NodeId) -> Result<WorkerTitle, Fault> {
+    // Earlier formats store no name, so they need not read the row.
+    let row = if apply.has(format::WORDING) { worker::find(&apply.rows, id)? } else { None };
+    let name = row.as_ref().and_then(|row| label(row, "name"));
+    Ok(WorkerTitle { id: id.0, name: name.map(String::from) })
 }
 
 /// Writes the events of an entry at its end, and keeps only the newest of each job. No command reads events.
@@ -85,12 +93,13 @@ fn forget(apply: &mut Apply<'_>, number: u64) -> Result<(), Fault> {
     Ok(())
 }
 
-pub(crate) fn note_job(apply: &mut Apply<'_>, job: &str, kind: &str, text: String) -> Result<(), Fault> {
-    note(apply, Event { kind: kind.into(), job: job.into(), text, ..Event::default() })
+/// Records an event about a job.
+pub(crate) fn note_job(apply: &mut Apply<'_>, job: &str, detail: EventDetail<'_>) -> Result<(), Fault> {
+    note(apply, Event { job: job.into(), ..Event::default() }, detail)
 }
 
-pub(crate) fn note_instance(apply: &mut Apply<'_>, task: &Task, kind: &str, text: String) -> Result<(), Fault> {
+/// Records an event about an instance, its job, and the worker of its last attempt.
+pub(crate) fn note_instance(apply: &mut Apply<'_>, task: &Task, detail: EventDetail<'_>) -> Result<(), Fault> {
     let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
-    let event = Event { kind: kind.into(), job: task.job.clone(), task: task.id, worker, text, ..Event::default() };
-    note(apply, event)
+    note(apply, Event { job: task.job.clone(), task: task.id, worker, ..Event::default() }, detail)
 }

@@ -27,6 +27,7 @@ use crate::apply::{Apply, disconnect, event, save, service};
 use crate::rows::feed::Change;
 use crate::rows::worker::{find, is_due, is_expired, is_legal, since_renewal};
 use crate::rows::{self, credential, member, task, vm};
+use crate::wording::EventDetail;
 
 fn go(apply: &mut Apply<'_>, worker: &mut Worker, from: Option<WorkerStatus>, to: WorkerStatus) -> Result<(), Fault> {
     assert!(is_legal(from, to), "worker {} cannot go from {from:?} to {to:?}", worker.id);
@@ -87,8 +88,8 @@ pub(crate) fn register(
     let to = if worker.drain_wanted { WorkerStatus::Draining } else { WorkerStatus::Online };
     go(apply, &mut worker, from, to)?;
     if from == Some(WorkerStatus::Offline) {
-        let text = format!("worker {} has registered again", event::worker_title(apply, NodeId(worker.id))?);
-        event::note_node(apply, worker.id, "worker back", text)?;
+        let title = event::worker_title(apply, NodeId(worker.id))?;
+        event::note_node(apply, worker.id, EventDetail::WorkerReturned { worker: title })?;
     }
     volume::on_heard(apply, &worker, &mut lease)?;
     if was_silent {
@@ -189,8 +190,8 @@ pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -
             }
         }
         worker.away_ms = request.away_ms.min(WORKER_AWAY.as_millis() as u64);
-        let text = format!("worker {} has shut down", event::worker_title(apply, id)?);
-        event::note_node(apply, id.0, "worker stopped", text)?;
+        let title = event::worker_title(apply, id)?;
+        event::note_node(apply, id.0, EventDetail::WorkerStopped { worker: title })?;
     }
     if request.is_watched && apply.has(format::ROLLOUTS) {
         worker.watched_ms = apply.head.cluster_time_ms.max(1);
@@ -241,9 +242,8 @@ pub(crate) fn expire(apply: &mut Apply<'_>, workers: &[u64]) -> Result<u64, Faul
         };
         if is_expired(&worker, now) {
             let title = event::worker_title(apply, id)?;
-            let text =
-                format!("worker {title} has not renewed its lease for {} s", since_renewal(&worker, now).as_secs());
-            event::note_node(apply, id.0, "worker lost", text)?;
+            let silent_s = since_renewal(&worker, now).as_secs();
+            event::note_node(apply, id.0, EventDetail::WorkerLost { worker: title, silent_s })?;
         }
         let next_loss_ms = disconnect::lose_due(apply, id)?;
         let from = worker.status();

@@ -19,6 +19,7 @@ use crate::apply::{
 };
 use crate::command::{is_put_off, refusal, shorten_refusal};
 use crate::rows::credential;
+use crate::wording::{Refusal, word_reply};
 
 /// Applies one command and returns the encoded reply.
 ///
@@ -58,21 +59,33 @@ fn execute_decoded(apply: &mut Apply<'_>, command: &v1::Command) -> Result<Bytes
         audit::on_command(apply, command, &reply).map(|()| reply)
     };
     let Some(header) = &command.session else {
-        return Ok(run_audited(apply)?.encode_to_vec().into());
+        let mut reply = run_audited(apply)?;
+        word_reply(&mut reply);
+        return Ok(reply.encode_to_vec().into());
     };
     // A user who has lost access does not get cached replies either.
     if let Err(reject) = apply.auth.rights(&command.user) {
         return Ok(refusal(&reject.into()).encode_to_vec().into());
     }
     match session::begin(apply, header, &command.user)? {
-        Begin::Replay(reply) => Ok(reply),
+        Begin::Replay(cached) => {
+            let reply = v1::Reply::decode(cached.clone()).context(|| "decode a cached reply".into())?;
+            Ok(worded(reply, cached))
+        }
         Begin::Refuse(reject) => Ok(refusal(&reject).encode_to_vec().into()),
         Begin::Fresh => {
             let reply = run_audited(apply)?;
             // A deferred command's reply is not cached, so that a retry can apply it.
-            if is_put_off(&reply) { Ok(reply.encode_to_vec().into()) } else { session::finish(apply, header, &reply) }
+            let encoded =
+                if is_put_off(&reply) { reply.encode_to_vec().into() } else { session::finish(apply, header, &reply)? };
+            Ok(worded(reply, encoded))
         }
     }
+}
+
+/// A reply as its caller gets it. That is its stored form, `encoded`, unless it has a coded refusal.
+fn worded(mut reply: v1::Reply, encoded: Bytes) -> Bytes {
+    if word_reply(&mut reply) { reply.encode_to_vec().into() } else { encoded }
 }
 
 fn known(command: &v1::Command) -> Result<&command::Kind, Fault> {
@@ -100,24 +113,42 @@ pub(crate) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
     if let Some(reject) = damage::refusal(apply, kind)? {
         return Ok(refusal(&reject));
     }
-    let answer = match kind {
-        command::Kind::Put(put) => kv::put(apply, put)?.map(reply::Kind::Put),
-        command::Kind::DeleteRange(delete) => kv::delete_range(apply, delete)?.map(reply::Kind::DeleteRange),
-        command::Kind::Txn(txn) => kv::txn(apply, txn)?.map(reply::Kind::Txn),
-        command::Kind::Compact(compact) => kv::compact(apply, compact)?.map(reply::Kind::Compact),
+    Ok(match run_admitted(apply, user, kind)? {
+        Ok(kind) => v1::Reply { kind: Some(kind) },
+        Err(refusal) => refusal.stored(apply.head.format),
+    })
+}
+
+/// A command's reply, or why it is refused.
+type Answer<'a> = Result<reply::Kind, Refusal<'a>>;
+
+fn answer<'a, T>(result: Result<T, impl Into<Refusal<'a>>>, kind: fn(T) -> reply::Kind) -> Answer<'a> {
+    match result {
+        Ok(reply) => Ok(kind(reply)),
+        Err(refusal) => Err(refusal.into()),
+    }
+}
+
+/// Hands a command to its domain.
+fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) -> Result<Answer<'a>, Fault> {
+    Ok(match kind {
+        command::Kind::Put(put) => answer(kv::put(apply, put)?, reply::Kind::Put),
+        command::Kind::DeleteRange(delete) => answer(kv::delete_range(apply, delete)?, reply::Kind::DeleteRange),
+        command::Kind::Txn(txn) => answer(kv::txn(apply, txn)?, reply::Kind::Txn),
+        command::Kind::Compact(compact) => answer(kv::compact(apply, compact)?, reply::Kind::Compact),
         command::Kind::SweepVersions(sweep) => {
             Ok(reply::Kind::SweepVersions(v1::SweepVersionsReply { swept: kv::sweep(apply, sweep)? }))
         }
-        command::Kind::LeaseGrant(grant) => lease::grant(apply, grant)?.map(reply::Kind::LeaseGrant),
-        command::Kind::LeaseRevoke(revoke) => lease::revoke(apply, revoke)?.map(reply::Kind::LeaseRevoke),
+        command::Kind::LeaseGrant(grant) => answer(lease::grant(apply, grant)?, reply::Kind::LeaseGrant),
+        command::Kind::LeaseRevoke(revoke) => answer(lease::revoke(apply, revoke)?, reply::Kind::LeaseRevoke),
         command::Kind::LeaseKeepAlive(keep) => Ok(reply::Kind::LeaseKeepAlive(lease::keep_alive(apply, keep)?)),
         command::Kind::ExpireLeases(expire) => {
             let expired = lease::expire(apply, expire)?;
             Ok(reply::Kind::ExpireLeases(v1::ExpireLeasesReply { expired }))
         }
-        command::Kind::Alarm(request) => alarm::change(apply, request)?.map(reply::Kind::Alarm),
-        command::Kind::ChangeAuth(change) => auth::change(apply, change)?.map(reply::Kind::ChangeAuth),
-        command::Kind::ChangeAccess(change) => access::change(apply, change)?.map(reply::Kind::ChangeAccess),
+        command::Kind::Alarm(request) => answer(alarm::change(apply, request)?, reply::Kind::Alarm),
+        command::Kind::ChangeAuth(change) => answer(auth::change(apply, change)?, reply::Kind::ChangeAuth),
+        command::Kind::ChangeAccess(change) => answer(access::change(apply, change)?, reply::Kind::ChangeAccess),
         command::Kind::SetCredentialKey(set) => {
             apply::credential::set_key(apply, set)?;
             Ok(reply::Kind::SetCredentialKey(v1::SetCredentialKeyReply {}))
@@ -134,81 +165,80 @@ pub(crate) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
             }
             Ok(reply::Kind::SetCalendar(reply))
         }
-        command::Kind::PutJob(put) => job::put(apply, put)?.map(reply::Kind::PutJob),
-        command::Kind::RevertJob(revert) => job::revert(apply, revert)?.map(reply::Kind::PutJob),
-        command::Kind::StopJob(stop) => job::stop(apply, stop)?.map(reply::Kind::StopJob),
+        command::Kind::PutJob(put) => answer(job::put(apply, put)?, reply::Kind::PutJob),
+        command::Kind::RevertJob(revert) => answer(job::revert(apply, revert)?, reply::Kind::PutJob),
+        command::Kind::StopJob(stop) => answer(job::stop(apply, stop)?, reply::Kind::StopJob),
         command::Kind::StartJobRun(start) => {
             Ok(reply::Kind::StartJobRun(v1::StartJobRunReply { run: job::start_run(apply, start)? }))
         }
-        command::Kind::ReportHealth(report) => service::report_health(apply, report)?.map(reply::Kind::ReportHealth),
+        command::Kind::ReportHealth(report) => {
+            answer(service::report_health(apply, report)?, reply::Kind::ReportHealth)
+        }
         command::Kind::ChangeInstances(change) => {
             Ok(reply::Kind::ChangeInstances(v1::ChangeInstancesReply { done: service::change(apply, change)? }))
         }
-        command::Kind::ChangeRun(change) => workflow::change(apply, change, user)?.map(reply::Kind::ChangeRun),
-        command::Kind::KeepHost(keep) => workflow::keep_host(apply, keep, user)?.map(reply::Kind::KeepHost),
-        command::Kind::RecordRuns(record) => workflow::record(apply, record, user)?.map(reply::Kind::RecordRuns),
+        command::Kind::ChangeRun(change) => answer(workflow::change(apply, change, user)?, reply::Kind::ChangeRun),
+        command::Kind::KeepHost(keep) => answer(workflow::keep_host(apply, keep, user)?, reply::Kind::KeepHost),
+        command::Kind::RecordRuns(record) => answer(workflow::record(apply, record, user)?, reply::Kind::RecordRuns),
         command::Kind::ConfigureWorkflow(configure) => {
-            workflow::configure(apply, configure, user)?.map(reply::Kind::ConfigureWorkflow)
+            answer(workflow::configure(apply, configure, user)?, reply::Kind::ConfigureWorkflow)
         }
         command::Kind::ChangeDeployment(change) => {
-            object::change_deployment(apply, change)?.map(reply::Kind::ChangeDeployment)
+            answer(object::change_deployment(apply, change)?, reply::Kind::ChangeDeployment)
         }
-        command::Kind::Invoke(it) => object::invoke_from_outside(apply, it, user)?.map(reply::Kind::Invoke),
+        command::Kind::Invoke(it) => answer(object::invoke_from_outside(apply, it, user)?, reply::Kind::Invoke),
         command::Kind::SignalInvocation(it) => {
-            object::signal_from_outside(apply, it, user)?.map(reply::Kind::SignalInvocation)
+            answer(object::signal_from_outside(apply, it, user)?, reply::Kind::SignalInvocation)
         }
         command::Kind::TurnRuns(_) => Ok(reply::Kind::TurnRuns(v1::TurnRunsReply { done: workflow::turn(apply)? })),
         command::Kind::ChangeActors(change) => {
-            NoAnswer::in_apply(actor::change(apply, change, user))?.map(reply::Kind::ChangeActors)
+            answer(NoAnswer::in_apply(actor::change(apply, change, user))?, reply::Kind::ChangeActors)
         }
         command::Kind::ChangeTuples(change) => {
-            NoAnswer::in_apply(tuple::change(apply, change, user))?.map(reply::Kind::ChangeTuples)
+            answer(NoAnswer::in_apply(tuple::change(apply, change, user))?, reply::Kind::ChangeTuples)
         }
-        command::Kind::ReserveBlob(it) => blobs::reserve(apply, it, user)?.map(reply::Kind::ReserveBlob),
-        command::Kind::Repair(it) => repair::repair(apply, it)?.map(reply::Kind::Repair),
+        command::Kind::ReserveBlob(it) => answer(blobs::reserve(apply, it, user)?, reply::Kind::ReserveBlob),
+        command::Kind::Repair(it) => answer(repair::repair(apply, it)?, reply::Kind::Repair),
         command::Kind::NoteLeader(it) => Ok(reply::Kind::NoteLeader(event::note_leader(apply, it)?)),
         command::Kind::ExpireTuples(_) => Ok(reply::Kind::ExpireTuples(tuple::expire(apply)?)),
-        command::Kind::EnableExecutor(enable) => executor::enable(apply, enable)?.map(reply::Kind::EnableExecutor),
+        command::Kind::EnableExecutor(enable) => answer(executor::enable(apply, enable)?, reply::Kind::EnableExecutor),
         command::Kind::RunExecutor(request) => {
-            NoAnswer::in_apply(executor::run(apply, request, user))?.map(reply::Kind::RunExecutor)
+            answer(NoAnswer::in_apply(executor::run(apply, request, user))?, reply::Kind::RunExecutor)
         }
-        command::Kind::OrderVolume(order) => volume::order(apply, order)?.map(reply::Kind::OrderVolume),
-        command::Kind::ReportVolumes(report) => volume::report(apply, report)?.map(reply::Kind::ReportVolumes),
-        command::Kind::DecideCopy(decide) => volume::decide(apply, decide)?.map(reply::Kind::DecideCopy),
-        command::Kind::ChangeNetwork(change) => network::change(apply, change)?.map(reply::Kind::ChangeNetwork),
-        command::Kind::DeleteVolume(delete) => volume::delete(apply, delete)?.map(reply::Kind::DeleteVolume),
-        command::Kind::ControlJob(control) => job::control(apply, control)?.map(reply::Kind::ControlJob),
-        command::Kind::ReportAway(report) => service::report_away(apply, report)?.map(reply::Kind::ReportAway),
-        command::Kind::OpenSession(open) => session::open(apply, open, user)?.map(reply::Kind::OpenSession),
+        command::Kind::OrderVolume(order) => answer(volume::order(apply, order)?, reply::Kind::OrderVolume),
+        command::Kind::ReportVolumes(report) => answer(volume::report(apply, report)?, reply::Kind::ReportVolumes),
+        command::Kind::DecideCopy(decide) => answer(volume::decide(apply, decide)?, reply::Kind::DecideCopy),
+        command::Kind::ChangeNetwork(change) => answer(network::change(apply, change)?, reply::Kind::ChangeNetwork),
+        command::Kind::DeleteVolume(delete) => answer(volume::delete(apply, delete)?, reply::Kind::DeleteVolume),
+        command::Kind::ControlJob(control) => answer(job::control(apply, control)?, reply::Kind::ControlJob),
+        command::Kind::ReportAway(report) => answer(service::report_away(apply, report)?, reply::Kind::ReportAway),
+        command::Kind::OpenSession(open) => answer(session::open(apply, open, user)?, reply::Kind::OpenSession),
         command::Kind::KeepSession(_) => Ok(reply::Kind::KeepSession(v1::KeepSessionReply {})),
-        command::Kind::CloseSession(close) => session::close(apply, SessionId(close.session), user)?
-            .map(|()| reply::Kind::CloseSession(v1::CloseSessionReply {})),
+        command::Kind::CloseSession(close) => answer(session::close(apply, SessionId(close.session), user)?, |()| {
+            reply::Kind::CloseSession(v1::CloseSessionReply {})
+        }),
         command::Kind::ExpireSessions(expire) => {
             let expired = session::expire(apply, &expire.sessions)?;
             Ok(reply::Kind::ExpireSessions(v1::ExpireSessionsReply { expired }))
         }
-        command::Kind::SubmitTask(submit) => task::submit(apply, submit)?.map(reply::Kind::SubmitTask),
-        command::Kind::SubmitWith(submit) => task::submit_with(apply, submit)?.map(reply::Kind::SubmitTask),
-        command::Kind::StopTask(stop) => task::stop(apply, TaskId(stop.id))?.map(reply::Kind::StopTask),
+        command::Kind::SubmitTask(submit) => answer(task::submit(apply, submit)?, reply::Kind::SubmitTask),
+        command::Kind::SubmitWith(submit) => answer(task::submit_with(apply, submit)?, reply::Kind::SubmitTask),
+        command::Kind::StopTask(stop) => answer(task::stop(apply, TaskId(stop.id))?, reply::Kind::StopTask),
         command::Kind::AssignTasks(assign) => {
             let assigned = assign::apply(apply, assign)?;
             Ok(reply::Kind::AssignTasks(v1::AssignTasksReply { assigned }))
         }
-        command::Kind::ReportAttempt(report) => task::report(apply, report)?.map(reply::Kind::ReportAttempt),
-        command::Kind::RegisterWorker(register) => worker::register(apply, register)?.map(reply::Kind::WorkerLease),
-        command::Kind::RenewWorker(renew) => worker::renew(apply, renew)?.map(reply::Kind::WorkerLease),
+        command::Kind::ReportAttempt(report) => answer(task::report(apply, report)?, reply::Kind::ReportAttempt),
+        command::Kind::RegisterWorker(register) => answer(worker::register(apply, register)?, reply::Kind::WorkerLease),
+        command::Kind::RenewWorker(renew) => answer(worker::renew(apply, renew)?, reply::Kind::WorkerLease),
         command::Kind::RenewWorkers(renew) => Ok(reply::Kind::RenewWorkers(worker::renew_many(apply, renew)?)),
         command::Kind::SetWorkerStatus(set) => {
-            worker::set_status(apply, set)?.map(|()| reply::Kind::SetWorkerStatus(v1::SetWorkerStatusReply {}))
+            answer(worker::set_status(apply, set)?, |()| reply::Kind::SetWorkerStatus(v1::SetWorkerStatusReply {}))
         }
         command::Kind::ExpireWorkers(expire) => {
             let expired = worker::expire(apply, &expire.workers)?;
             Ok(reply::Kind::ExpireWorkers(v1::ExpireWorkersReply { expired }))
         }
         command::Kind::Batch(_) => return Err(Fault::new("the log holds a batch in a batch, which no member lets in")),
-    };
-    Ok(match answer {
-        Ok(kind) => v1::Reply { kind: Some(kind) },
-        Err(reject) => refusal(&reject),
     })
 }

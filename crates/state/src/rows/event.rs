@@ -1,5 +1,6 @@
 //! Reads the event log.
 
+use crate::wording::shown_event;
 use std::ops::ControlFlow;
 
 use cairn_model::error::Fault;
@@ -35,7 +36,7 @@ pub fn list(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsRe
             limit => asked.after.max(newest(rows)?.saturating_sub(limit.into())),
         };
         EVENTS.all().after(after).each(rows, |event| {
-            events.push(event);
+            events.push(shown_event(event));
             Ok(if events.len() < JOBS_PAGE_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         })?;
         return Ok(v1::ListEventsReply { events });
@@ -44,7 +45,7 @@ pub fn list(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsRe
     numbers.retain(|number| *number > asked.after);
     let limit = if asked.limit == 0 { JOBS_PAGE_MAX } else { asked.limit as usize };
     for number in &numbers[numbers.len().saturating_sub(limit)..] {
-        events.extend(EVENTS.get(rows, *number)?);
+        events.extend(EVENTS.get(rows, *number)?.map(shown_event));
     }
     Ok(v1::ListEventsReply { events })
 }
@@ -72,7 +73,7 @@ pub fn list_in(
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok(v1::ListEventsReply { events: events.into() })
+    Ok(v1::ListEventsReply { events: events.into_iter().map(shown_event).collect() })
 }
 
 fn newest(rows: &impl Read) -> Result<u64, Fault> {

@@ -212,7 +212,12 @@ pub(super) struct Event {
     job: Option<String>,
     task: Option<u64>,
     worker: Option<u64>,
+    /// For people. It may change with any version.
     text: String,
+    /// What has happened, such as `version_activated`. Events from before format 9 have none.
+    code: Option<String>,
+    /// The values that belong to the code.
+    fields: Option<serde_json::Map<String, serde_json::Value>>,
 }
 
 pub(super) async fn events(
@@ -227,7 +232,7 @@ pub(super) async fn events(
         limit: if after.is_some() { 0 } else { JOBS_PAGE_MAX as u32 },
         ..ListEvents::default()
     };
-    let event = |v1::Event { number, at_ms, kind, job, task, worker, text, .. }| Event {
+    let event = |v1::Event { number, at_ms, kind, job, task, worker, text, detail, .. }| Event {
         number,
         at_ms,
         kind,
@@ -235,6 +240,8 @@ pub(super) async fn events(
         task: if_set(task),
         worker: if_set(worker),
         text,
+        fields: detail.as_ref().and_then(|detail| serde_json::from_str(&detail.fields).ok()),
+        code: detail.map(|detail| detail.code),
     };
     Ok(Events {
         events: ask!(request, ListEvents(asked), namespace: namespace).events.into_iter().map(event).collect(),

@@ -12,10 +12,16 @@ use crate::apply::{Apply, event, save, service};
 use crate::rows::feed::Change;
 use crate::rows::job::{find, spec};
 use crate::rows::{self, calendar, vm};
+use crate::wording::{EventDetail, Refusal, RefusalDetail};
 
-pub(crate) fn control(apply: &mut Apply<'_>, request: &ControlJob) -> Result<Result<ControlJobReply, Reject>, Fault> {
+pub(crate) fn control<'a>(
+    apply: &mut Apply<'_>,
+    request: &'a ControlJob,
+) -> Result<Result<ControlJobReply, Refusal<'a>>, Fault> {
     let name = &request.name;
-    let Some(mut job) = find(&apply.rows, name)? else { return Ok(Err(Reject::NotFound(format!("job {name}")))) };
+    let Some(mut job) = find(&apply.rows, name)? else {
+        return Ok(Err(RefusalDetail::JobNotFound { job: name }.into()));
+    };
     let spec = spec(&apply.rows, &job)?;
     // A revert has no canaries. In earlier formats it has, so scripts promote it.
     if request.verb() == Verb::Promote && is_reverted_past_canaries(&job, &spec) {
@@ -25,8 +31,13 @@ pub(crate) fn control(apply: &mut Apply<'_>, request: &ControlJob) -> Result<Res
         return Ok(Err(reject));
     }
     let reply = ControlJobReply { version: job.version, run: 0 };
-    let (kind, text) = match request.verb() {
-        Verb::Trigger => return Ok(trigger(apply, &mut job, &spec)?.map(|run| ControlJobReply { run, ..reply })),
+    let detail = match request.verb() {
+        Verb::Trigger => {
+            return Ok(match trigger(apply, &mut job, &spec)? {
+                Ok(run) => Ok(ControlJobReply { run, ..reply }),
+                Err(reject) => Err(reject.into()),
+            });
+        }
         Verb::Restart => {
             job.restart_up_to = apply.head.tasks_submitted;
             // What has blocked the job so far need not block the restart. The leader decides that anew.
@@ -36,16 +47,15 @@ pub(crate) fn control(apply: &mut Apply<'_>, request: &ControlJob) -> Result<Res
             if let Some(it) = &mut job.rollout {
                 (it.deployment_error, it.is_deployment_refused) = Default::default();
             }
-            ("restart", "all instances are replaced".into())
+            EventDetail::RestartRequested {}
         }
         Verb::Rebalance => {
             job.rebalance_up_to = apply.head.tasks_submitted;
-            ("rebalance", "instances move if another worker ranks better".into())
+            EventDetail::RebalanceRequested {}
         }
         Verb::Pause if !job.paused => {
             job.paused = true;
-            let what = if spec.service.is_some() { "no update goes on" } else { "no scheduled run begins" };
-            ("paused", format!("{what} until the job is resumed"))
+            if spec.service.is_some() { EventDetail::UpdatesPaused {} } else { EventDetail::SchedulePaused {} }
         }
         Verb::Resume if job.paused => {
             job.paused = false;
@@ -53,13 +63,13 @@ pub(crate) fn control(apply: &mut Apply<'_>, request: &ControlJob) -> Result<Res
             if let Some(rollout) = &mut job.rollout {
                 rollout.progress_ms = apply.head.cluster_time_ms;
             }
-            ("resumed", "the job goes on".into())
+            EventDetail::JobResumed {}
         }
         Verb::Promote => {
             let rollout = job.rollout.get_or_insert_default();
             rollout.is_promoted = true;
             rollout.progress_ms = apply.head.cluster_time_ms;
-            ("promoted", format!("version {} replaces all instances", job.version))
+            EventDetail::VersionPromoted { version: job.version }
         }
         Verb::Pause | Verb::Resume | Verb::Unspecified => return Ok(Ok(reply)),
     };
@@ -70,7 +80,7 @@ pub(crate) fn control(apply: &mut Apply<'_>, request: &ControlJob) -> Result<Res
     job.changes += 1;
     apply.changes.push(Change::Service);
     save::job(apply, &job)?;
-    event::note_job(apply, name, kind, text)?;
+    event::note_job(apply, name, detail)?;
     Ok(Ok(reply))
 }
 
@@ -81,26 +91,25 @@ fn is_reverted_past_canaries(job: &Job, spec: &JobSpec) -> bool {
 }
 
 /// Refuses a verb that means nothing for this job now.
-fn admit(job: &Job, spec: &JobSpec, request: &ControlJob) -> Result<(), Reject> {
-    let name = &job.name;
+fn admit<'a>(row: &Job, spec: &JobSpec, request: &'a ControlJob) -> Result<(), Refusal<'a>> {
+    let job = &request.name;
     let is_service = spec.service.is_some();
-    let why = match request.verb() {
-        Verb::Unspecified => return Err(Reject::Invalid { field: "verb".into(), why: format!("{}", request.verb) }),
-        _ if job.stopped => format!("is stopped; first: cairn job start {name}"),
-        Verb::Restart if !is_service => format!("is not a service; to run it now: cairn job trigger {name}"),
-        Verb::Rebalance if !is_service => "is not a service: it has no instances".into(),
-        Verb::Rebalance if vm::of(spec).is_some() => format!("stays with its disk; to move both: cairn vm move {name}"),
-        Verb::Rebalance if !rows::service::volume_names(spec).is_empty() => {
-            "has volumes, with which its instances stay".into()
-        }
-        Verb::Rebalance if spec.service.as_ref().is_some_and(|it| it.on_all_workers) => "runs on all workers".into(),
-        Verb::Restart | Verb::Rebalance if job.paused => format!("is paused; first: cairn job resume {name}"),
-        Verb::Trigger if is_service => format!("is a service; to replace its instances: cairn job restart {name}"),
-        Verb::Pause if !is_service && spec.schedule.is_empty() => "is neither a service nor a schedule".into(),
-        Verb::Promote if !rows::service::awaits_promotion(job, spec) => "has no update that waits for promotion".into(),
+    let is_on_all_workers = spec.service.as_ref().is_some_and(|it| it.on_all_workers);
+    let detail = match request.verb() {
+        Verb::Unspecified => return Err(Reject::Invalid { field: "verb".into(), why: request.verb.to_string() }.into()),
+        _ if row.stopped => RefusalDetail::JobIsStopped { job },
+        Verb::Restart if !is_service => RefusalDetail::RestartNeedsService { job },
+        Verb::Rebalance if !is_service => RefusalDetail::RebalanceNeedsService { job },
+        Verb::Rebalance if vm::of(spec).is_some() => RefusalDetail::RebalanceOfVm { job },
+        Verb::Rebalance if !rows::service::volume_names(spec).is_empty() => RefusalDetail::RebalanceWithVolumes { job },
+        Verb::Rebalance if is_on_all_workers => RefusalDetail::RebalanceOnAllWorkers { job },
+        Verb::Restart | Verb::Rebalance if row.paused => RefusalDetail::JobIsPaused { job },
+        Verb::Trigger if is_service => RefusalDetail::TriggerOfService { job },
+        Verb::Pause if !is_service && spec.schedule.is_empty() => RefusalDetail::NothingToPause { job },
+        Verb::Promote if !rows::service::awaits_promotion(row, spec) => RefusalDetail::NothingToPromote { job },
         Verb::Restart | Verb::Trigger | Verb::Pause | Verb::Resume | Verb::Promote | Verb::Rebalance => return Ok(()),
     };
-    Err(Reject::Conflict(format!("job {name} {why}")))
+    Err(detail.into())
 }
 
 fn trigger(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec) -> Result<Result<u64, Reject>, Fault> {

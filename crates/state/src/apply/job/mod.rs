@@ -39,11 +39,7 @@ use crate::rows::network::allocation::Outcome;
 use crate::rows::service::preparation;
 use crate::rows::{self, calendar, namespace};
 use crate::schema::{JOB_RUNS, JOB_VERSIONS, JOBS, JobKey};
-
-/// The text of an event about a new version.
-pub(crate) fn version_text(apply: &Apply<'_>, job: &Job) -> String {
-    format!("version {} is {}", job.version, apply.wording("current", "in force"))
-}
+use crate::wording::EventDetail;
 
 pub(crate) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::PutJobReply, Reject>, Fault> {
     put_because(apply, put, "")
@@ -137,7 +133,7 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
         // The schedule first fires at its next time after now.
         job.last_ms = now.0;
         job.updated_ms = now.0;
-        event::note_job(apply, &job.name, "put", version_text(apply, &job))?;
+        event::note_job(apply, &job.name, EventDetail::VersionActivated { version: job.version })?;
     }
     apply.head.jobs += u64::from(is_new);
     if spec.service.is_some() {
@@ -230,7 +226,7 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     JOB_VERSIONS.under(&job.name).clear(&mut apply.rows)?;
     JOBS.remove(&mut apply.rows, &job.name)?;
     apply.found.subtract(&mut apply.head.jobs, 1, Subject::Job(job.name.clone()));
-    event::note_job(apply, &job.name, "removed", "the job and its runs are forgotten".into())
+    event::note_job(apply, &job.name, EventDetail::JobRemoved {})
 }
 
 pub(crate) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v1::StopJobReply, Reject>, Fault> {
@@ -239,14 +235,7 @@ pub(crate) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v
     };
     if !job.stopped {
         job.stopped = true;
-        event::note_job(
-            apply,
-            &job.name,
-            "stopped",
-            apply
-                .wording("nothing runs until the job is started again", "nothing begins until the job is put again")
-                .into(),
-        )?;
+        event::note_job(apply, &job.name, EventDetail::JobStopped {})?;
     }
     service::release_reserves(apply, &mut job)?;
     job.rebalance_up_to = 0;

@@ -13,6 +13,7 @@ use crate::apply::{Apply, event, save, service};
 use crate::rows::job::revert::revert_target;
 use crate::rows::job::{find, spec, version};
 use crate::schema::{JOB_VERSIONS, JobKey};
+use crate::wording::{EventDetail, frozen};
 
 pub(crate) fn revert(apply: &mut Apply<'_>, request: &RevertJob) -> Result<Result<PutJobReply, Reject>, Fault> {
     let (target, before) = match revert_target(&apply.rows, request)? {
@@ -20,7 +21,7 @@ pub(crate) fn revert(apply: &mut Apply<'_>, request: &RevertJob) -> Result<Resul
         Err(reject) => return Ok(Err(reject)),
     };
     let left = spec(&apply.rows, &before)?;
-    let why = format!("reverted from version {} to {}", before.version, target.version);
+    let why = frozen::reverted(before.version, target.version);
     let put = PutJob { spec: Some(target.spec.clone()), replaces: request.replaces };
     let reply = put_because(apply, &put, &why)?;
     let (Ok(_), Some(mut job)) = (&reply, find(&apply.rows, &request.name)?) else { return Ok(reply) };
@@ -34,7 +35,8 @@ pub(crate) fn revert(apply: &mut Apply<'_>, request: &RevertJob) -> Result<Resul
             hook_succeeded: !migrates,
             ..service::unguarded(apply, &target.spec)
         });
-        event::note_job(apply, &job.name, "reverted", format!("{}: {why}", super::version_text(apply, &job)))?;
+        let detail = EventDetail::VersionReverted { version: job.version, from: before.version, to: target.version };
+        event::note_job(apply, &job.name, detail)?;
     } else if release::has_gone_back(&before)
         && let Some(rollout) = job.rollout.as_mut()
     {

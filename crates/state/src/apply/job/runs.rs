@@ -19,6 +19,7 @@ use crate::rows::job::runs::{live, outcome, run_of};
 use crate::rows::job::{all, find, past, spec, version};
 use crate::rows::{self, calendar};
 use crate::schema::{JOB_RUNS, JobKey};
+use crate::wording::EventDetail;
 
 /// The variable in which a run of a schedule finds its time, in RFC 3339 and UTC.
 const SCHEDULED_TIME: &str = "CAIRN_SCHEDULED_TIME";
@@ -45,7 +46,7 @@ pub(super) fn begin(
     let steps = spec.steps.iter().map(|step| RunStep { name: step.name.clone(), ..RunStep::default() }).collect();
     let mut run = JobRun { run: job.runs, version: job.version, moment_ms, began_ms, steps, ..JobRun::default() };
     run.set_phase(RunPhase::Running);
-    event::note_job(apply, &job.name, "began", format!("run {}", run.run))?;
+    event::note_job(apply, &job.name, EventDetail::RunStarted { run: run.run })?;
     go_on(apply, &job.name, spec, &mut run)?;
     write_run(apply, &job.name, &run)?;
     let numbers = numbers_of_job(&apply.rows, JOB_RUNS, &job.name)?;
@@ -107,16 +108,14 @@ fn go_on(apply: &mut Apply<'_>, job: &str, spec: &JobSpec, run: &mut JobRun) -> 
         };
         run.set_phase(phase);
         run.ended_ms = calendar::now(&apply.head).unwrap_or_default().0;
-        let (kind, steps) = match phase {
-            RunPhase::Succeeded => ("succeeded", String::new()),
-            _ => {
-                let bad = run.steps.iter().filter(|step| outcome(step) == Some(true) && !step.name.is_empty());
-                let bad: Vec<&str> = bad.map(|step| &*step.name).collect();
-                let steps = if bad.is_empty() { String::new() } else { format!(": step {}", bad.join(", ")) };
-                (if phase == RunPhase::Stopped { "stopped" } else { "failed" }, steps)
-            }
+        let failed = run.steps.iter().filter(|step| outcome(step) == Some(true) && !step.name.is_empty());
+        let steps = failed.map(|step| &*step.name).collect();
+        let detail = match phase {
+            RunPhase::Succeeded => EventDetail::RunSucceeded { run: run.run },
+            RunPhase::Stopped => EventDetail::RunStopped { run: run.run, steps },
+            _ => EventDetail::RunFailed { run: run.run, steps },
         };
-        event::note_job(apply, job, kind, format!("run {}{steps}", run.run))?;
+        event::note_job(apply, job, detail)?;
     }
     Ok(())
 }
@@ -141,7 +140,7 @@ fn start_workflow(
         }
         Err(reject) => {
             step.set_phase(TaskPhase::Failed);
-            event::note_job(apply, job, "not started", format!("run {}: {reject}", run.run))
+            event::note_job(apply, job, EventDetail::StepNotStarted { run: run.run, reason: &reject.to_string() })
         }
     }
 }
@@ -191,8 +190,7 @@ pub(super) fn supersede(apply: &mut Apply<'_>, job: &str, version: u64) -> Resul
         }
         if !has_workflow && tasks.iter().flatten().all(is_unplaceable) {
             sometimes!("a run that fitted nowhere gave way to a newer version");
-            let text = format!("run {} of version {} was still waiting for a worker", run.run, run.version);
-            event::note_job(apply, job, "superseded", text)?;
+            event::note_job(apply, job, EventDetail::RunSuperseded { run: run.run, version: run.version })?;
             stop(apply, job, &run)?;
         }
     }
@@ -285,14 +283,13 @@ pub(crate) fn start_run(apply: &mut Apply<'_>, start: &v1::StartJobRun) -> Resul
     if !spec.overlap
         && let Some(run) = live(&apply.rows, &job.name)?.first()
     {
-        let text = format!("run {} has not ended when the next was due", run.run);
-        event::note_job(apply, &job.name, "skipped", text)?;
+        event::note_job(apply, &job.name, EventDetail::RunSkippedForOverlap { live_run: run.run })?;
         return Ok(0);
     }
     match begin(apply, &mut job, &spec, start.moment_ms)? {
         Some(run) => Ok(run),
         None => {
-            event::note_job(apply, &job.name, "skipped", format!("{JOB_RUNS_KEPT} runs have not ended"))?;
+            event::note_job(apply, &job.name, EventDetail::RunSkippedAtLimit { live_runs: JOB_RUNS_KEPT })?;
             Ok(0)
         }
     }

@@ -14,6 +14,7 @@ use crate::apply::{Apply, event, room, save, task, volume, worker};
 use crate::rows::service::in_place;
 use crate::rows::service::prototype::prototype;
 use crate::rows::{self, job};
+use crate::wording::EventDetail;
 
 /// A new instance of the newest or the last good version; `None` if there can be none.
 fn successor(apply: &mut Apply<'_>, job: &Job, is_good: bool, place: u32) -> Result<Option<Task>, Fault> {
@@ -103,7 +104,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstances) -> Res
     if change.is_balanced {
         job.rebalance_up_to = 0;
         save::job(apply, &job)?;
-        event::note_job(apply, &job.name, "rebalanced", "no other instance can move to a better worker".into())?;
+        event::note_job(apply, &job.name, EventDetail::RebalanceFinished {})?;
     }
     if change.republish {
         sometimes!("the deleted key of an instance was published again");
@@ -133,8 +134,7 @@ fn silence(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
     let Some(instance) = task.instance.as_mut().filter(|instance| !instance.silent) else { return Ok(()) };
     instance.silent = true;
     let title = event::worker_title(apply, NodeId(worker))?;
-    let text = format!("{}: nothing is heard from worker {title}, where it may still run", name(&task));
-    event::note_instance(apply, &task, "silent", text)?;
+    event::note_instance(apply, &task, EventDetail::InstanceUnreachable { instance: name(&task), worker: title })?;
     write(apply, &task)?;
     worker::note_silent(apply, NodeId(worker))
 }
@@ -143,9 +143,12 @@ fn retire(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
     let Some(mut task) = rows::task::find(&apply.rows, id)? else { return Ok(()) };
     let Some(instance) = task.instance.as_mut().filter(|instance| instance.retired_ms == 0) else { return Ok(()) };
     instance.retired_ms = apply.head.cluster_time_ms.max(1);
-    let when = if instance.program == 0 { "soon" } else { "when no run needs it" };
-    let text = format!("{} has no address any more, and is stopped {when}", name(&task));
-    event::note_instance(apply, &task, "retired", text)?;
+    let detail = if instance.program == 0 {
+        EventDetail::InstanceRetired { instance: name(&task) }
+    } else {
+        EventDetail::InstanceKeptForRuns { instance: name(&task) }
+    };
+    event::note_instance(apply, &task, detail)?;
     write(apply, &task)
 }
 
@@ -157,7 +160,7 @@ fn restart(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
     sometimes!("an unhealthy instance was restarted");
     instance.restart_wanted = true;
     let trouble = instance.trouble.clone();
-    event::note_instance(apply, &task, "restarting", format!("{} stays unhealthy: {trouble}", name(&task)))?;
+    event::note_instance(apply, &task, EventDetail::InstanceRestarting { instance: name(&task), reason: &trouble })?;
     write(apply, &task)
 }
 
@@ -167,7 +170,7 @@ fn mark_misplaced(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
     if let Some(instance) = &mut task.instance {
         instance.is_misplaced = true;
     }
-    event::note_instance(apply, &task, "moving", format!("{} is replaced on a better worker", name(&task)))?;
+    event::note_instance(apply, &task, EventDetail::InstanceMoving { instance: name(&task) })?;
     write(apply, &task)
 }
 
@@ -219,13 +222,13 @@ fn set_status(apply: &mut Apply<'_>, job: &mut Job, status: &ServiceStatus) -> R
         [&status.blocked, &status.halted].map(|text| rows::task::cut(text, EXIT_MESSAGE_BYTES_MAX).into());
     let status = ServiceStatus { blocked, halted, ..status.clone() };
     match (job.status.as_ref().is_some_and(|before| !before.halted.is_empty()), !status.halted.is_empty()) {
-        (false, true) => event::note_job(apply, &job.name, "halted", status.halted.clone())?,
+        (false, true) => event::note_job(apply, &job.name, EventDetail::RolloutHalted { reason: &status.halted })?,
         // The rollout goes on with a new deadline.
         (true, false) if is_open(job) => job.asked_ms = apply.head.cluster_time_ms,
         _ => {}
     }
     if !status.blocked.is_empty() && job.status.as_ref().is_none_or(|before| before.blocked.is_empty()) {
-        event::note_job(apply, &job.name, "blocked", status.blocked.clone())?;
+        event::note_job(apply, &job.name, EventDetail::RolloutBlocked { reason: &status.blocked })?;
     }
     job.status = Some(status);
     save::job(apply, job)

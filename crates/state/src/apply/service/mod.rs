@@ -47,6 +47,7 @@ use crate::apply::{Apply, event, job, publish, room, save, task, vm};
 use crate::rows::service::{Listed, has_volume, in_place, instances};
 use crate::rows::{self, calendar};
 use crate::schema::{INSTANCES, InstanceKey};
+use crate::wording::{EventDetail, ExitFacts, PortFacts};
 
 /// Writes a task without changing its phase.
 pub(crate) fn write(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
@@ -179,24 +180,18 @@ pub(crate) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Ex
     instance.templates = None;
     instance.health_since_ms = 0;
     instance.restart_wanted = false;
-    let how = match (exit.reason(), exit.code, exit.signal) {
-        (Reason::Exited, Some(code), _) => format!("exit status {code}"),
-        (Reason::Exited, None, Some(signal)) => format!("signal {signal}"),
-        (Reason::Stopped, ..) => "stopped".into(),
-        (Reason::Drained, ..) => "its worker goes down".into(),
-        (Reason::Suspended, ..) => "suspended".into(),
-        (Reason::NotStarted, ..) => "not started".into(),
-        (Reason::TimedOut, ..) => "timed out".into(),
-        (Reason::Unhealthy, ..) => "stayed unhealthy".into(),
-        (Reason::Preempted, ..) => "preempted".into(),
-        _ => "lost".into(),
+    let instance = name(task);
+    let worker = event::worker_title(apply, NodeId(worker))?;
+    let exit = ExitFacts::of(exit);
+    let detail = if task.stop_wanted {
+        EventDetail::InstanceStopped { instance, worker, exit }
+    } else {
+        EventDetail::InstanceEnded { instance, worker, exit }
     };
-    let said = if exit.message.is_empty() { String::new() } else { format!(": {}", exit.message) };
-    let kind = if task.stop_wanted { "stopped" } else { "ended" };
-    let text = format!("{} on worker {}: {how}{said}", name(task), event::worker_title(apply, NodeId(worker))?);
+    event::note_instance(apply, task, detail)?;
     // The scheduler would start it again before the controller of services retires it.
     task.stop_wanted |= is_replaced;
-    event::note_instance(apply, task, kind, text)
+    Ok(())
 }
 
 /// Whether an instance whose worker is silent has a successor that is healthy, or has the same version.
@@ -238,8 +233,13 @@ pub(crate) fn on_going(apply: &mut Apply<'_>, task: &mut Task, ports: &[v1::Port
     } else if !instance.volume.is_empty() {
         vm::on_assigned(apply, instance, NodeId(worker))?;
     }
-    let kind = if has_begun { "started" } else { "scheduled" };
-    let ports: String = ports.iter().map(|port| format!(", {} is port {}", port.name, port.number)).collect();
-    let text = format!("{} on worker {}{ports}", name(task), event::worker_title(apply, NodeId(worker))?);
-    event::note_instance(apply, task, kind, text)
+    let instance = name(task);
+    let worker = event::worker_title(apply, NodeId(worker))?;
+    let detail = if has_begun {
+        let ports = ports.iter().map(|port| PortFacts { name: &port.name, number: port.number }).collect();
+        EventDetail::InstanceStarted { instance, worker, ports }
+    } else {
+        EventDetail::InstanceScheduled { instance, worker }
+    };
+    event::note_instance(apply, task, detail)
 }

@@ -10,6 +10,7 @@ use cairn_model::proto::v1::{Job, Preparation, Task, TaskOptions, TaskSpec};
 
 use crate::apply::{Apply, event, job, save, task};
 use crate::rows;
+use crate::wording::EventDetail;
 
 /// The caller writes the job's row.
 pub(super) fn begin(apply: &mut Apply<'_>, job: &mut Job, wanted: &Preparation) -> Result<(), Fault> {
@@ -20,8 +21,12 @@ pub(super) fn begin(apply: &mut Apply<'_>, job: &mut Job, wanted: &Preparation) 
     let Some(step) = spec.and_then(|spec| spec.steps.into_iter().next()) else { return Ok(()) };
     let TaskOptions { package, run_as, .. } = step.options.unwrap_or_default();
     let name = format!("{}/prepare-{}", job.name, wanted.worker);
-    let text = format!("{name} fetches the files of an instance before its predecessor is stopped");
-    let spec = TaskSpec { name, command: vec!["(prepare)".into()], retries: TASK_RETRIES_MAX, ..TaskSpec::default() };
+    let spec = TaskSpec {
+        name: name.clone(),
+        command: vec!["(prepare)".into()],
+        retries: TASK_RETRIES_MAX,
+        ..TaskSpec::default()
+    };
     let task = Task {
         spec: Some(spec),
         options: Some(TaskOptions { package, run_as, ..TaskOptions::default() }),
@@ -32,7 +37,7 @@ pub(super) fn begin(apply: &mut Apply<'_>, job: &mut Job, wanted: &Preparation) 
     sometimes!("a successor was prepared while its predecessor ran");
     job.preparations.push(task::create(apply, task)?.0);
     job.changes += 1;
-    event::note_job(apply, &job.name, "preparing", text)
+    event::note_job(apply, &job.name, EventDetail::PreparationStarted { task: &name })
 }
 
 /// Stops a preparation, or forgets one that has ended. This changes the job's row.

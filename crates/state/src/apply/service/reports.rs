@@ -13,6 +13,7 @@ use super::write;
 use crate::apply::{Apply, event, save, task};
 use crate::rows::service::reports::silent_from;
 use crate::rows::{self, calendar, worker};
+use crate::wording::EventDetail;
 
 /// The task, if this attempt of it runs.
 fn running(apply: &Apply<'_>, id: u64, token: u64) -> Result<Option<Task>, Fault> {
@@ -78,10 +79,13 @@ fn set_health(apply: &mut Apply<'_>, mut task: Task, on: NodeId, is_healthy: boo
     instance.healthy = is_healthy;
     instance.health_at_ms = calendar::now(&apply.head).unwrap_or_default().0;
     instance.trouble = trouble.into();
-    let (kind, why) =
-        if is_healthy { ("healthy", String::new()) } else { ("unhealthy", format!(": {}", instance.trouble)) };
-    let text = format!("{} on worker {}{why}", name(&task), event::worker_title(apply, on)?);
-    event::note_instance(apply, &task, kind, text)?;
+    let worker = event::worker_title(apply, on)?;
+    let detail = if is_healthy {
+        EventDetail::InstanceHealthy { instance: name(&task), worker }
+    } else {
+        EventDetail::InstanceUnhealthy { instance: name(&task), worker, reason: trouble }
+    };
+    event::note_instance(apply, &task, detail)?;
     write(apply, &task)
 }
 
@@ -95,11 +99,10 @@ fn set_templates(apply: &mut Apply<'_>, mut task: Task, status: TemplateStatus) 
         event::note_instance(
             apply,
             &task,
-            "template failed",
-            format!("{} keeps its files: {}", name(&task), status.error),
+            EventDetail::TemplateFailed { instance: name(&task), reason: &status.error },
         )?;
     } else if status.is_outdated {
-        event::note_instance(apply, &task, "template changed", format!("{} is to be replaced", name(&task)))?;
+        event::note_instance(apply, &task, EventDetail::TemplateChanged { instance: name(&task) })?;
     }
     write(apply, &task)
 }
@@ -149,8 +152,8 @@ pub(crate) fn on_heard(apply: &mut Apply<'_>, id: NodeId) -> Result<(), Fault> {
         let Some(instance) = task.instance.as_mut().filter(|instance| instance.silent) else { continue };
         sometimes!("an instance was heard of again");
         instance.silent = false;
-        let text = format!("{}: worker {} is back, and it still runs", name(&task), event::worker_title(apply, id)?);
-        event::note_instance(apply, &task, "back", text)?;
+        let worker = event::worker_title(apply, id)?;
+        event::note_instance(apply, &task, EventDetail::InstanceReachable { instance: name(&task), worker })?;
         write(apply, &task)?;
     }
     Ok(())

@@ -3,10 +3,9 @@
 
 use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
-use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::rollout::Origin;
 use cairn_model::proto::v1::{
-    Exit, Job, JobSpec, JobVersion, Port, Resources, Rollout, Scheduling, Task, TaskOptions, TaskPhase, TaskSpec,
+    Job, JobSpec, JobVersion, Port, Resources, Rollout, Scheduling, Task, TaskOptions, TaskPhase, TaskSpec,
 };
 use cairn_model::rules::format;
 use cairn_model::rules::service::rollout::is_open;
@@ -19,6 +18,7 @@ use crate::rows;
 use crate::rows::service::instances;
 use crate::rows::service::rollout::{hook, is_obsolete_hook, rollback_target};
 use crate::schema::{JOB_VERSIONS, JobKey};
+use crate::wording::{EventDetail, ExitFacts, frozen};
 
 /// The most that a hook reserves. It runs beside the old instances, which may leave no room for another of their size.
 const HOOK_RESOURCES: Resources = Resources { cpu_milli: 100, memory_bytes: 64 << 20, disk_bytes: 0 };
@@ -152,7 +152,7 @@ pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fau
     job.hook = rollout.hook;
     job.changes += 1;
     save::job(apply, job)?;
-    event::note_job(apply, &job.name, "before", format!("{}/before runs for version {}", job.name, job.version))
+    event::note_job(apply, &job.name, EventDetail::HookStarted { job: &job.name, version: job.version })
 }
 
 /// Stops an obsolete hook that is waiting to start. This changes the job's row.
@@ -168,27 +168,24 @@ pub(crate) fn drop_obsolete_hook(apply: &mut Apply<'_>, job: &Job) -> Result<(),
 pub(crate) fn on_hook_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     let Some(mut job) = rows::job::find(&apply.rows, &task.job)? else { return Ok(()) };
     let has_succeeded = task.phase() == TaskPhase::Succeeded;
-    let how = match task.attempts.last().and_then(|attempt| attempt.exit.clone()) {
-        _ if has_succeeded => "has succeeded".into(),
-        _ if task.phase() == TaskPhase::Stopped => "was stopped".into(),
-        Some(exit) if exit.reason() == Reason::TimedOut && apply.has(format::RELEASES) => {
-            "has failed: it has reached its time limit".into()
-        }
-        Some(Exit { code: Some(code), message, .. }) => format!("has failed with exit status {code}: {message}"),
-        exit => format!("has failed: {}", exit.unwrap_or_default().message),
+    let exit = task.attempts.last().and_then(|attempt| attempt.exit.clone()).unwrap_or_default();
+    let detail = match task.phase() {
+        TaskPhase::Succeeded => EventDetail::HookSucceeded { job: &task.job },
+        TaskPhase::Stopped => EventDetail::HookStopped { job: &task.job },
+        _ => EventDetail::HookFailed { job: &task.job, exit: ExitFacts::of(&exit) },
     };
-    let text = format!("{}/before {}", job.name, how.trim_end_matches(": "));
     // A newer version has waited for this end, too.
     if let Some(rollout) = &mut job.rollout {
         rollout.progress_ms = apply.head.cluster_time_ms;
     }
     if let Some(rollout) = job.rollout.as_mut().filter(|rollout| rollout.hook == task.id) {
         rollout.hook_succeeded = has_succeeded;
-        rollout.hook_error = if has_succeeded { String::new() } else { text.clone() };
+        rollout.hook_error =
+            if has_succeeded { String::new() } else { frozen::event(&detail, apply.head.format).unwrap_or_default() };
     }
     job.changes += 1;
     save::job(apply, &job)?;
-    event::note_job(apply, &job.name, "before", text)?;
+    event::note_job(apply, &job.name, detail)?;
     job::remove_if_over(apply, &job)
 }
 
@@ -214,16 +211,11 @@ pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Faul
     jobs::on_good(apply, job)?;
     job.changes += 1;
     save::job(apply, job)?;
-    event::note_job(
-        apply,
-        &job.name,
-        "good",
-        format!("version {} is healthy {}", job.version, apply.wording("on all instances", "in all places")),
-    )
+    event::note_job(apply, &job.name, EventDetail::VersionHealthy { version: job.version })
 }
 
 /// Puts the last good version again, as a new one.
-pub(super) fn roll_back(apply: &mut Apply<'_>, mut job: Job, why: &str) -> Result<(), Fault> {
+pub(super) fn roll_back(apply: &mut Apply<'_>, mut job: Job, reason: &str) -> Result<(), Fault> {
     let from = rows::job::spec(&apply.rows, &job)?;
     let Some(spec) = rollback_target(&apply.rows, &job, &from)? else { return Ok(()) };
     sometimes!("a job went back to its last good version");
@@ -233,15 +225,12 @@ pub(super) fn roll_back(apply: &mut Apply<'_>, mut job: Job, why: &str) -> Resul
     }
     ask(apply, &mut job);
     job.gone_back_from = job.version;
-    let why = format!(
-        "{} from version {} to {}: {why}",
-        apply.wording("rolled back", "went back"),
-        job.version,
-        job.good_version
-    );
+    let why = frozen::rolled_back(apply.head.format, job.version, job.good_version, reason);
     job::add_version(apply, &mut job, &spec, &why)?;
     on_put(apply, &mut job, &from, &spec)?;
     save::job(apply, &job)?;
-    event::note_job(apply, &job.name, "went back", format!("{}: {why}", job::version_text(apply, &job)))?;
+    let detail =
+        EventDetail::VersionRolledBack { version: job.version, from: job.gone_back_from, to: job.good_version, reason };
+    event::note_job(apply, &job.name, detail)?;
     drop_obsolete_hook(apply, &job)
 }

@@ -23,6 +23,7 @@ use crate::rows::volume::copies::{of_volume, understands, work_row};
 use crate::rows::volume::{all, borrow, find, find_any, is_stranded};
 use crate::rows::{member, task, worker};
 use crate::schema::{INVENTORIES, VOLUME_WORK};
+use crate::wording::EventDetail;
 
 fn change_work(apply: &mut Apply<'_>, worker: u64, change: impl FnOnce(&mut VolumeWork)) -> Result<(), Fault> {
     let before = work_row(&apply.rows, worker)?;
@@ -109,8 +110,8 @@ fn adopt(apply: &mut Apply<'_>, volume: &mut Volume, worker: u64, copy: &VolumeC
     if understands(&apply.rows, worker)? {
         orders::push_activation(volume);
     }
-    let text = format!("the volume {} of generation {} on worker {worker}", copy.name, copy.generation);
-    event::note_job(apply, &volume.job, "adopted", text)
+    let detail = EventDetail::VolumeAdopted { volume: &copy.name, generation: copy.generation, home: worker };
+    event::note_job(apply, &volume.job, detail)
 }
 
 /// Whether a copy is as new as the volume, whose home cannot vouch for its own. A worker that was reset and has joined

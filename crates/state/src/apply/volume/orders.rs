@@ -30,6 +30,7 @@ use crate::rows::network::allocation;
 use crate::rows::volume::orders::admit;
 use crate::rows::volume::target::At;
 use crate::rows::volume::{drain, of_owner};
+use crate::wording::{EventDetail, OrderFacts};
 
 /// Queues an order of a client, or of a drain.
 pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Result<OrderVolumeReply, Reject>, Fault> {
@@ -150,13 +151,13 @@ pub(super) fn advance(apply: &mut Apply<'_>, volume: &mut Volume) -> Result<(), 
 fn pop(apply: &mut Apply<'_>, volume: &mut Volume, error: String, is_unknown: bool) -> Result<VolumeOrder, Fault> {
     let order = VolumeOrder { error, is_unknown, progress: None, shape: None, ..volume.orders.remove(0) };
     if order.id > 0 || !order.error.is_empty() {
-        let (kind, why) = match &*order.error {
-            "" => ("order done", String::new()),
-            error => ("order failed", format!(": {error}")),
+        let instance = if volume.place.is_some() && order.id > 0 { Some(volume.owner()) } else { None };
+        let facts = OrderFacts::of(&order, instance);
+        let detail = match &*order.error {
+            "" => EventDetail::OrderDone { order: facts },
+            reason => EventDetail::OrderFailed { order: facts, reason },
         };
-        let whose =
-            if volume.place.is_some() && order.id > 0 { format!("{}: ", volume.owner()) } else { String::new() };
-        event::note_job(apply, &volume.job, kind, format!("{whose}{}{why}", order.describe()))?;
+        event::note_job(apply, &volume.job, detail)?;
         volume.finished.push(order.clone());
         volume.finished.drain(..volume.finished.len().saturating_sub(ORDERS_KEPT));
     }

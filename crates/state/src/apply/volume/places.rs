@@ -15,6 +15,7 @@ use crate::rows::volume::places::{is_full, of_place};
 use crate::rows::volume::{borrow, find};
 use crate::rows::{self, calendar, job, namespace, service};
 use crate::schema::VOLUME_ROWS;
+use crate::wording::EventDetail;
 
 /// The job and the place that a volume of this name was made for.
 fn owner(name: &str) -> Option<(String, u32)> {
@@ -94,7 +95,7 @@ pub(crate) fn delete(
     for task in users {
         let _ = task::stop(apply, TaskId(task.id))?;
     }
-    event::note_job(apply, &job, "volume deleted", format!("{name} of {job}/{place}"))?;
+    event::note_job(apply, &job, EventDetail::VolumeDeleted { volume: name, instance: &format!("{job}/{place}") })?;
     let deletes_up_to = Some(draw_token(apply));
     bury(apply, Volume { deletes_up_to, ..volume })?;
     Ok(Ok(DeleteVolumeReply {}))

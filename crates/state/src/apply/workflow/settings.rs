@@ -16,6 +16,7 @@ use crate::apply::{Apply, event};
 use crate::rows::workflow::settings::{admissible, find, holds_no_place, room};
 use crate::rows::workflow::{index, is_reported_failure, object};
 use crate::schema::{QUEUED_RUNS, RUNS, RunKey, STUCK_RUNS, WORKFLOWS};
+use crate::wording::EventDetail;
 
 pub(super) fn write(apply: &mut Apply<'_>, row: &WorkflowRow) -> Result<(), Fault> {
     WORKFLOWS.put(&mut apply.rows, &row.name, row)
@@ -122,15 +123,16 @@ fn note_failure(apply: &mut Apply<'_>, row: &mut WorkflowRow, run: &Run) -> Resu
     let minute = run.ended_at_ms / 60_000;
     row.failures_in_minute = if row.failure_minute == minute { row.failures_in_minute + 1 } else { 1 };
     row.failure_minute = minute;
-    let rest = match row.failures_in_minute {
-        ..FAILURE_EVENTS_MAX => "",
-        FAILURE_EVENTS_MAX => "; further failures in this minute get no event",
-        _ => return Ok(()),
-    };
-    let text = format!("run {}/{} has failed{rest}", run.workflow, run.id);
-    let workflow = run.workflow.clone();
-    let run = run.id.clone();
-    event::note(apply, Event { kind: "run failed".into(), workflow, run, text, ..Event::default() })
+    if row.failures_in_minute > FAILURE_EVENTS_MAX {
+        return Ok(());
+    }
+    let is_last_reported = row.failures_in_minute == FAILURE_EVENTS_MAX;
+    let subjects = Event { workflow: run.workflow.clone(), run: run.id.clone(), ..Event::default() };
+    event::note(
+        apply,
+        subjects,
+        EventDetail::WorkflowRunFailed { workflow: &run.workflow, id: &run.id, is_last_reported },
+    )
 }
 
 /// Admits up to `most` queued runs, and returns their number.

@@ -19,6 +19,7 @@ use crate::rows::workflow::object::Refusable;
 use crate::rows::workflow::object::directory::{deployment, first_run};
 use crate::rows::workflow::object::jobs::{entry, program_at};
 use crate::rows::{self, job, namespace};
+use crate::wording::EventDetail;
 
 /// Applies what an instance has answered, unless its job has gone on to another program.
 pub(super) fn register(apply: &mut Apply<'_>, register: &RegisterJob) -> Result<(), Fault> {
@@ -71,8 +72,9 @@ fn put(
         Some(at) => job.deployments[at].attempt = asked.attempt,
         None => {
             job.deployments.push(JobDeployment { id: new.id, version: job.version, ..asked });
-            let text = format!("version {} is deployment {}, with {}", job.version, new.id, new.services.join(", "));
-            event::note_job(apply, &job.name, "registered", short(&text))?;
+            let services = &short(&new.services.join(", "));
+            let detail = EventDetail::DeploymentRegistered { version: job.version, deployment: new.id, services };
+            event::note_job(apply, &job.name, detail)?;
         }
     }
     on_good(apply, job).map(Ok)
@@ -120,12 +122,7 @@ pub(super) fn forget(apply: &mut Apply<'_>, of: &Deployment) -> Result<(), Fault
     job.deployments.retain(|it| it.id != of.id);
     job.changes += 1;
     save::job(apply, &job)?;
-    event::note_job(
-        apply,
-        &job.name,
-        "unregistered",
-        format!("version {} (deployment {}) gets no more calls", entry.version, of.id),
-    )
+    event::note_job(apply, &job.name, EventDetail::DeploymentUnregistered { version: entry.version, deployment: of.id })
 }
 
 /// Removes the deployments of a job that is removed. Their runs become stuck.

@@ -1,0 +1,17 @@
+//! The sentences that released formats store. **Never change one, and add none.**
+//!
+//! They are in rows, in cached replies and in journals, so a member with other words computes another digest and
+//! stops. Released clients also recognise some by their text (`cairn_model::error_text`). `tests/released` replays them.
+//!
+//! To improve a refusal, give it a code in [`super::refusals`], and move its sentence to [`refusal`].
+
+mod codes;
+
+use cairn_model::rules::format;
+
+pub(crate) use self::codes::{event, refusal, reverted, rolled_back};
+
+/// Format 8 has changed some words to those of the manual.
+fn by_format(format: u32, from_format_8: &'static str, before: &'static str) -> &'static str {
+    if format >= format::WORDING { from_format_8 } else { before }
+}

@@ -1,0 +1,97 @@
+//! The codes of refusals. A refusal is stored when a session caches its reply, and in the journal of a run.
+
+use cairn_model::error::Reject;
+use cairn_model::proto::v1::{self, reply};
+use cairn_model::rules::format;
+
+use super::codes::{codes, unworded};
+use super::frozen;
+use crate::command::{refusal, refusal_text, rejection};
+
+codes! {
+    /// Why a command is refused. Clients append "does not exist" to the text of a `NotFound`.
+    enum RefusalDetail,
+    /// Makes the [`Reject`] by which clients choose an exit status or an HTTP status.
+    fn class() -> fn(String) -> Reject;
+
+    JobNotFound { job: &'a str } = "job_not_found", Reject::NotFound => format!("job {job}");
+    JobIsStopped { job: &'a str } = "job_is_stopped", Reject::Conflict
+        => format!("job {job} is stopped; first: cairn job start {job}");
+    JobIsPaused { job: &'a str } = "job_is_paused", Reject::Conflict
+        => format!("job {job} is paused; first: cairn job resume {job}");
+    RestartNeedsService { job: &'a str } = "restart_needs_service", Reject::Conflict
+        => format!("job {job} is not a service; to run it now: cairn job trigger {job}");
+    RebalanceNeedsService { job: &'a str } = "rebalance_needs_service", Reject::Conflict
+        => format!("job {job} is not a service: it has no instances");
+    RebalanceOfVm { job: &'a str } = "rebalance_of_vm", Reject::Conflict
+        => format!("job {job} stays with its disk; to move both: cairn vm move {job}");
+    RebalanceWithVolumes { job: &'a str } = "rebalance_with_volumes", Reject::Conflict
+        => format!("job {job} has volumes, with which its instances stay");
+    RebalanceOnAllWorkers { job: &'a str } = "rebalance_on_all_workers", Reject::Conflict
+        => format!("job {job} runs on all workers");
+    TriggerOfService { job: &'a str } = "trigger_of_service", Reject::Conflict
+        => format!("job {job} is a service; to replace its instances: cairn job restart {job}");
+    NothingToPause { job: &'a str } = "nothing_to_pause", Reject::Conflict
+        => format!("job {job} is neither a service nor a schedule");
+    NothingToPromote { job: &'a str } = "nothing_to_promote", Reject::Conflict
+        => format!("job {job} has no update that waits for promotion");
+}
+
+/// What a command returns instead of its reply.
+pub(crate) enum Refusal<'a> {
+    Coded(RefusalDetail<'a>),
+    /// It has no text, or a frozen one.
+    Plain(Reject),
+}
+
+impl<'a> From<RefusalDetail<'a>> for Refusal<'a> {
+    fn from(detail: RefusalDetail<'a>) -> Self {
+        Self::Coded(detail)
+    }
+}
+
+impl From<Reject> for Refusal<'_> {
+    fn from(reject: Reject) -> Self {
+        Self::Plain(reject)
+    }
+}
+
+impl Refusal<'_> {
+    /// The reply as a format stores it. It has no text that a later version may change.
+    pub(crate) fn stored(&self, format: u32) -> v1::Reply {
+        let coded = match self {
+            Self::Plain(reject) => return refusal(reject),
+            Self::Coded(coded) => coded,
+        };
+        if format < format::CODES
+            && let Some(sentence) = frozen::refusal(coded)
+        {
+            return refusal(&coded.class()(sentence));
+        }
+        // A journal is passed to its host as it is stored, so the text must say something without being worded.
+        let detail = coded.encode();
+        let kind = rejection(&coded.class()(unworded(&detail))).kind;
+        v1::Reply { kind: Some(reply::Kind::Rejection(v1::Rejection { kind, detail: Some(detail) })) }
+    }
+}
+
+/// Gives the coded refusals in a reply their texts, once all that is stored of it has been written. Returns whether
+/// there was one.
+pub(crate) fn word_reply(reply: &mut v1::Reply) -> bool {
+    match &mut reply.kind {
+        Some(reply::Kind::Rejection(v1::Rejection { kind: Some(kind), detail: Some(detail) })) => {
+            if let Some(text) = refusal_text(kind) {
+                *text = RefusalDetail::word(detail);
+            }
+            true
+        }
+        Some(reply::Kind::Batch(batch)) => {
+            let mut is_worded = false;
+            for reply in &mut batch.replies {
+                is_worded |= word_reply(reply);
+            }
+            is_worded
+        }
+        _ => false,
+    }
+}
