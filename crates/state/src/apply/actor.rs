@@ -20,6 +20,7 @@ use cairn_model::rules::kv::{NoAnswer, prefix_end};
 use crate::apply::{Apply, kv, lease};
 use crate::rows;
 use crate::rows::actor::{find_node, get, nodes, own_node, proof};
+use crate::wording::frozen;
 
 pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeActors, user: &str) -> Result<ChangeActorsReply, NoAnswer> {
     check(request)?;
@@ -28,7 +29,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeActors, user: &str) 
     rights.write(format!("{NODES}{}", request.node).as_bytes(), b"")?;
     // A state that was restored has no key, and the nodes that it lists must register again.
     if apply.head.credential_key.is_empty() {
-        return Err(Reject::NotFound(format!("the actor node {}", request.node)).into());
+        return Err(Reject::NotFound(frozen::noun::actor_node(&request.node)).into());
     }
     let change = request.change.as_ref().expect("it was checked");
     if !matches!(change, Change::Renew(_)) && apply.head.alarms_corrupt > 0 {
@@ -81,7 +82,11 @@ fn put_node(
         }
         Some(own) => lease::renew(apply, own.lease).map(|()| own.lease.0)?,
         None if nodes(&kv::current(apply))?.len() >= ACTOR_NODES_MAX => {
-            return Err(Reject::LimitReached { what: "actor nodes".into(), limit: ACTOR_NODES_MAX as u64 }.into());
+            return Err(Reject::LimitReached {
+                what: frozen::limit::ACTOR_NODES.into(),
+                limit: ACTOR_NODES_MAX as u64,
+            }
+            .into());
         }
         None => {
             let id = i64::from_str_radix(&record.proof[..15], 16).expect("a proof is hexadecimal") | 1;
@@ -122,15 +127,15 @@ fn claim(
         _ if claim.releases && !is_own => 0,
         _ if claim.releases => kv::set_leased(apply, &key, None).map(|()| 0)?,
         _ if rights.write(permission.as_bytes(), b"").is_err() => {
-            return refuse(FailureKind::Denied, format!("this needs write permission for the key {permission}"));
+            return refuse(FailureKind::Denied, frozen::store::claim_denied(&permission));
         }
         Some(row) if is_own => row.create_revision.cast_unsigned(),
         Some(row) => {
             let holder = String::from_utf8_lossy(&row.value[..row.value.len().min(512)]);
-            return refuse(FailureKind::Taken, format!("{name} is held by {holder}"));
+            return refuse(FailureKind::Taken, frozen::store::claim_taken(name, &holder));
         }
         None if held > ACTOR_CLAIMS_MAX => {
-            let text = format!("node {} has {ACTOR_CLAIMS_MAX} names, memberships and activations", node.name);
+            let text = frozen::store::claims_full(&node.name, ACTOR_CLAIMS_MAX);
             return refuse(FailureKind::Full, text);
         }
         None => kv::set_leased(apply, &key, Some((value, node.lease))).map(|()| apply.head.revision)?,

@@ -17,6 +17,7 @@ use crate::rows::alarm::all;
 use crate::rows::kv::header;
 use crate::rows::member;
 use crate::schema::{ALARMS, AlarmKey};
+use crate::wording::frozen;
 
 /// Lists, raises or disarms alarms. Returns the alarms that were listed, raised or disarmed.
 pub(crate) fn change(apply: &mut Apply<'_>, request: &AlarmRequest) -> Result<Result<AlarmResponse, Reject>, Fault> {
@@ -27,7 +28,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, request: &AlarmRequest) -> Result<Re
     let alarms = match request.action() {
         AlarmAction::Get => all(&apply.rows, request)?,
         AlarmAction::Activate if !member::is_live(&apply.rows, member)? => {
-            return Ok(Err(Reject::NotFound(format!("member {member}"))));
+            return Ok(Err(Reject::NotFound(frozen::noun::member(member))));
         }
         AlarmAction::Activate => {
             if !ALARMS.contains(&apply.rows, key)? {

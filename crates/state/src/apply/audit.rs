@@ -16,6 +16,7 @@ use crate::apply::Apply;
 use crate::rows::audit::entry;
 use crate::rows::{calendar, task, vm};
 use crate::schema::AUDIT;
+use crate::wording::frozen;
 
 /// Appends a record, and drops the oldest beyond [`AUDIT_KEPT`].
 pub(crate) fn append(apply: &mut Apply<'_>, record: &AuditRecord) -> Result<(), Fault> {
@@ -57,33 +58,33 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         Kind::PutJob(v1::PutJob { spec, .. }) => {
             let (Some(spec), reply::Kind::PutJob(put)) = (spec, reply) else { return Ok(None) };
             let action = if vm::of(spec).is_some() { "vm put" } else { "job put" };
-            let count = spec.service.as_ref().filter(|it| !it.on_all_workers).map(|it| format!(", count {}", it.count));
-            entry(action, &spec.name, format!("version {}{}", put.version, count.unwrap_or_default()))
+            let count = spec.service.as_ref().filter(|it| !it.on_all_workers).map(|it| frozen::audit::count(it.count));
+            entry(action, &spec.name, frozen::audit::version_with_count(put.version, count.unwrap_or_default()))
         }
         Kind::RevertJob(revert) => {
             let reply::Kind::PutJob(put) = reply else { return Ok(None) };
-            entry("job revert", &revert.name, format!("version {}", put.version))
+            entry("job revert", &revert.name, frozen::audit::version(put.version))
         }
         Kind::StopJob(stop) if stop.remove => entry("job remove", &stop.name, ""),
         Kind::StopJob(stop) => entry("job stop", &stop.name, if stop.suspend { "suspend" } else { "" }),
         Kind::ControlJob(it) => entry(&format!("job {}", words(it.verb().as_str_name(), "VERB_")), &it.name, ""),
         Kind::SubmitTask(_) | Kind::SubmitWith(_) => match reply {
             reply::Kind::SubmitTask(task) if task.created => {
-                entry("task submit", &task.name, format!("task {}", task.id))
+                entry("task submit", &task.name, frozen::noun::task(task.id))
             }
             _ => return Ok(None),
         },
         Kind::StopTask(stop) => {
             let task = task::find(rows, TaskId(stop.id))?.unwrap_or_default();
-            entry("task stop", task::name(&task), format!("task {}", stop.id))
+            entry("task stop", task::name(&task), frozen::noun::task(stop.id))
         }
         // The drain itself has a record.
         Kind::OrderVolume(it) if it.order.as_ref().is_some_and(|order| order.is_of_drain) => return Ok(None),
         Kind::OrderVolume(v1::OrderVolume { job, order }) => {
             let order = order.clone().unwrap_or_default();
             let detail = match order.verb() {
-                v1::volume_order::Verb::Move if order.to == 0 => "to any worker".into(),
-                v1::volume_order::Verb::Move => format!("to worker {}", order.to),
+                v1::volume_order::Verb::Move if order.to == 0 => frozen::audit::TO_ANY_WORKER.into(),
+                v1::volume_order::Verb::Move => frozen::audit::to_worker(order.to),
                 _ => order.snapshot.clone(),
             };
             let noun = if job.contains('/') { "volume" } else { "vm" };
@@ -101,26 +102,26 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         Kind::DeleteVolume(delete) => entry("volume delete", &delete.name, ""),
         Kind::DecideCopy(v1::DecideCopy { worker, copy, adopts }) => {
             let action = if *adopts { "volume adopt" } else { "volume discard" };
-            entry(action, copy.clone().unwrap_or_default().name, format!("on worker {worker}"))
+            entry(action, copy.clone().unwrap_or_default().name, frozen::audit::on_worker(worker))
         }
         Kind::SetWorkerStatus(set) if set.wish => {
-            let moves = if set.moves_volumes { ", and moves its volumes" } else { "" };
+            let moves = if set.moves_volumes { frozen::audit::MOVES_VOLUMES } else { "" };
             entry("worker status", set.worker, words(set.status().as_str_name(), "WORKER_STATUS_") + moves)
         }
         Kind::ChangeAuth(change) => return Ok(change.change.as_ref().map(of_users)),
         Kind::ChangeAccess(change) => return Ok(change.change.as_ref().map(|change| of_access(change, reply))),
         Kind::ChangeDeployment(v1::ChangeDeployment {
             change: Some(v1::change_deployment::Change::DeleteObjects(it)),
-        }) => entry("object delete", &it.service, it.key.as_ref().map_or("all".into(), |key| format!("key {key}"))),
+        }) => entry("object delete", &it.service, it.key.as_ref().map_or("all".into(), frozen::audit::object_key)),
         Kind::ChangeDeployment(v1::ChangeDeployment { change: Some(v1::change_deployment::Change::SetState(it)) }) => {
-            entry("object set", &it.service, format!("key {}, value {:.100}", it.key, it.name))
+            entry("object set", &it.service, frozen::audit::object_value(&it.key, &it.name))
         }
         Kind::ChangeDeployment(change) => {
             let reply::Kind::ChangeDeployment(v1::ChangeDeploymentReply { deployment: Some(it), .. }) = reply else {
                 return Ok(None);
             };
             let is_put = matches!(change.change, Some(v1::change_deployment::Change::Put(_)));
-            let role = if it.role.is_empty() { String::new() } else { format!(", role {}", it.role) };
+            let role = if it.role.is_empty() { String::new() } else { frozen::audit::with_role(&it.role) };
             entry(
                 if is_put { "deployment add" } else { "deployment remove" },
                 it.id,
@@ -158,7 +159,7 @@ fn of_users(change: &change_auth::Change) -> AuditRecord {
     use change_auth::Change;
     let keys = |key: &[u8], end: &[u8]| match end {
         [] => key.escape_ascii().to_string(),
-        end => format!("{} up to {}", key.escape_ascii(), end.escape_ascii()),
+        end => frozen::audit::key_range(key.escape_ascii(), end.escape_ascii()),
     };
     match change {
         Change::Enable(_) => entry("auth enable", "", ""),
@@ -183,7 +184,7 @@ fn of_access(change: &change_access::Change, reply: &reply::Kind) -> AuditRecord
     use change_access::Change;
     let granted = |action, grant: &NamespaceGrant| {
         let permissions: Vec<&str> = grant.permissions().map(|it| it.name()).collect();
-        entry(action, &grant.namespace, format!("{} for role {}", permissions.join(","), grant.role))
+        entry(action, &grant.namespace, frozen::audit::grant(permissions.join(","), &grant.role))
     };
     match change {
         Change::CreateNamespace(row) => entry("namespace create", &row.name, row.describe()),
@@ -193,8 +194,12 @@ fn of_access(change: &change_access::Change, reply: &reply::Kind) -> AuditRecord
         Change::Revoke(grant) => granted("namespace revoke", grant),
         Change::CreateToken(create) => {
             let id = if let reply::Kind::ChangeAccess(reply) = reply { reply.token.as_ref() } else { None };
-            let kind = if create.role.is_empty() { "for workers".into() } else { format!("role {}", create.role) };
-            let with = if create.certifies { ", with certificates" } else { "" };
+            let kind = if create.role.is_empty() {
+                frozen::audit::FOR_WORKERS.into()
+            } else {
+                frozen::audit::role(&create.role)
+            };
+            let with = if create.certifies { frozen::audit::WITH_CERTIFICATES } else { "" };
             entry("token create", id.map_or(0, |token| token.id), kind + with)
         }
         Change::RevokeToken(id) => entry("token revoke", id, ""),
@@ -217,7 +222,7 @@ pub(crate) fn on_member(
         _ if before.is_some_and(|before| before.credential != now.credential) => "worker credential",
         _ => "member move",
     };
-    let detail = format!("{} at {}", words(now.role().as_str_name(), "MEMBER_ROLE_"), now.address);
+    let detail = frozen::audit::member(words(now.role().as_str_name(), "MEMBER_ROLE_"), &now.address);
     let user = if author.is_empty() { "(cluster)" } else { author };
     append(apply, &AuditRecord { user: user.into(), ..entry(action, now.id, detail) })
 }

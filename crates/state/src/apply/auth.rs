@@ -25,6 +25,7 @@ use prost::Message;
 use crate::apply::{Apply, credential};
 use crate::rows::auth::Auth;
 use crate::schema::{ROLES, USERS};
+use crate::wording::frozen;
 
 /// Authorizes a command during apply, including the keys attached to its leases.
 pub(crate) fn check(apply: &Apply<'_>, user: &str, kind: &Kind) -> Result<(), AuthReject> {
@@ -97,7 +98,9 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeAuth) -> Result<Resul
         Change::GrantRole(grant) => {
             with_user(apply, &auth, &grant.user, |row| match row.roles.binary_search(&grant.role) {
                 Ok(_) => Ok(()),
-                Err(_) if row.roles.len() >= ROLES_OF_USER_MAX => limit("roles of a user", ROLES_OF_USER_MAX),
+                Err(_) if row.roles.len() >= ROLES_OF_USER_MAX => {
+                    limit(frozen::limit::ROLES_OF_USER, ROLES_OF_USER_MAX)
+                }
                 Err(place) => {
                     row.roles.insert(place, grant.role.clone());
                     Ok(())
@@ -142,13 +145,13 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeAuth) -> Result<Resul
             match row.permissions.binary_search_by_key(&range(&permission), range) {
                 Ok(place) => row.permissions[place] = permission,
                 Err(_) if row.permissions.len() >= PERMISSIONS_MAX => {
-                    return limit("permissions of a role", PERMISSIONS_MAX);
+                    return limit(frozen::limit::PERMISSIONS_OF_ROLE, PERMISSIONS_MAX);
                 }
                 Err(place) => row.permissions.insert(place, permission),
             }
             match row.encoded_len() {
                 0..=PERMISSIONS_BYTES_MAX => Ok(()),
-                _ => limit("bytes of a role's permissions", PERMISSIONS_BYTES_MAX),
+                _ => limit(frozen::limit::PERMISSION_BYTES, PERMISSIONS_BYTES_MAX),
             }
         })?,
         Change::RevokePermission(revoke) => with_role(apply, &auth, &revoke.role, |row| {
@@ -183,10 +186,10 @@ pub(crate) fn change_grants(
 ) -> Result<Result<(), Reject>, Fault> {
     let mut row = match apply.auth.role(role) {
         _ if BUILT_IN.contains(&&**role) => {
-            return Ok(invalid("role", format!("{role:?} is built in")));
+            return Ok(invalid("role", frozen::access::role_is_built_in(role)));
         }
         Some(row) => row.clone(),
-        None => return Ok(Err(Reject::NotFound(format!("role {role:?}")))),
+        None => return Ok(Err(Reject::NotFound(frozen::noun::role(role)))),
     };
     let at = row.namespaces.binary_search_by(|grant| grant.namespace.cmp(namespace)).unwrap_or_else(|at| {
         row.namespaces.insert(at, NamespaceGrant { namespace: namespace.clone(), ..NamespaceGrant::default() });
@@ -194,7 +197,7 @@ pub(crate) fn change_grants(
     });
     let held = &mut row.namespaces[at].permissions;
     if !adds && !permissions.iter().any(|permission| held.contains(permission)) {
-        let text = format!("role {role:?} has no such permission in namespace {namespace}");
+        let text = frozen::access::permission_not_granted(role, namespace);
         return Ok(Err(Reject::Conflict(text)));
     }
     held.retain(|permission| !permissions.contains(permission));

@@ -10,6 +10,7 @@ use crate::rows::credential::{find, has_expired};
 use crate::rows::feed::Change;
 use crate::rows::{calendar, member};
 use crate::schema::{REVOKED, TOKENS};
+use crate::wording::frozen;
 
 /// Sets the key unless there is one. Any tokens and actor nodes are from before a restore, and had another key.
 pub(crate) fn set_key(apply: &mut Apply<'_>, set: &SetCredentialKey) -> Result<(), Fault> {
@@ -34,10 +35,10 @@ pub(crate) fn create(apply: &mut Apply<'_>, create: &CreateToken) -> Result<Resu
     let CreateToken { name, role, ttl_ms, certifies } = create.clone();
     let now = match calendar::now(&apply.head) {
         Some(now) if !apply.head.credential_key.is_empty() => now,
-        _ => return Ok(Err(Reject::Conflict("the cluster cannot sign tokens yet; try again in a moment".into()))),
+        _ => return Ok(Err(Reject::Conflict(frozen::access::NO_SIGNING_KEY.into()))),
     };
     if !role.is_empty() && !apply.auth.has_role(&role) {
-        return Ok(Err(Reject::NotFound(format!("role {role:?}"))));
+        return Ok(Err(Reject::NotFound(frozen::noun::role(&role))));
     }
     if remove_where(apply, |row| has_expired(row, now))? >= TOKENS_MAX {
         return Ok(Err(Reject::LimitReached { what: "tokens".into(), limit: TOKENS_MAX as u64 }));
@@ -53,7 +54,7 @@ pub(crate) fn revoke(apply: &mut Apply<'_>, id: u64) -> Result<Result<(), Reject
     let now = calendar::now(&apply.head).unwrap_or_default();
     match find(&apply.rows, id)?.filter(|row| !has_expired(row, now)) {
         Some(_) => TOKENS.remove(&mut apply.rows, id).map(|_| Ok(())),
-        None => Ok(Err(Reject::NotFound(format!("valid token {id}")))),
+        None => Ok(Err(Reject::NotFound(frozen::noun::valid_token(id)))),
     }
 }
 
@@ -64,10 +65,8 @@ pub(crate) fn revoke_role(apply: &mut Apply<'_>, role: &str) -> Result<(), Fault
 
 pub(crate) fn revoke_worker(apply: &mut Apply<'_>, id: NodeId) -> Result<Result<(), Reject>, Fault> {
     match member::find(&apply.rows, id)? {
-        None => Ok(Err(Reject::NotFound(format!("worker {id}")))),
-        Some(Member { credential: 0, .. }) => Ok(Err(Reject::Conflict(format!(
-            "node {id} has no credential of its own: it holds the cluster's token, which can only be rotated"
-        )))),
+        None => Ok(Err(Reject::NotFound(frozen::noun::worker(id)))),
+        Some(Member { credential: 0, .. }) => Ok(Err(Reject::Conflict(frozen::access::no_own_credential(id)))),
         Some(member) => {
             apply.changes.push(Change::Orders(id));
             REVOKED.put(&mut apply.rows, id, &member.credential).map(Ok)

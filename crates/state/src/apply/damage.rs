@@ -19,6 +19,7 @@ use crate::apply::Apply;
 use crate::rows::damage::{find, of_job, reject};
 use crate::rows::job;
 use crate::schema::{DAMAGE, JOB_VERSIONS};
+use crate::wording::frozen;
 
 /// Marks what the current command has found. Earlier formats have no table for that, and only log it.
 pub(crate) fn record(apply: &mut Apply<'_>) -> Result<(), Fault> {
@@ -54,7 +55,7 @@ pub(crate) fn refusal(apply: &mut Apply<'_>, kind: &Kind) -> Result<Option<Rejec
     let why = match &subject {
         Subject::Job(name) if let Some(job) = job::find(&apply.rows, name)? => of_job(&apply.head, &apply.rows, &job)?,
         Subject::Job(name) if JOB_VERSIONS.under(name).has_rows(&apply.rows)? => {
-            Some("it has versions, but its own row is lost".into())
+            Some(frozen::damage::VERSIONS_WITHOUT_JOB.into())
         }
         _ => find(&apply.head, &apply.rows, &subject)?,
     };

@@ -22,6 +22,7 @@ use crate::apply::{Apply, save, task};
 use crate::rows::{self, service, worker};
 use crate::schema::TASKS;
 use crate::storage::Rows;
+use crate::wording::frozen;
 
 const _: () = assert!((1_000_000 + CLOCK_DRIFT_PPM_MAX) * 10 <= (1_000_000 - CLOCK_DRIFT_PPM_MAX) * 11);
 
@@ -45,7 +46,7 @@ pub(crate) fn lose_due(apply: &mut Apply<'_>, worker: NodeId) -> Result<u64, Fau
             continue;
         }
         sometimes!("a lost worker had tasks");
-        let message = format!("the lease of worker {worker} ended");
+        let message = frozen::task::lease_ended(worker);
         let exit = explain(apply, &task, Exit { reason: Reason::Lost.into(), message, ..Exit::default() });
         task::end_attempt(apply, &mut task, exit)?;
     }
@@ -87,8 +88,8 @@ pub(crate) fn on_restored(head: &Head, rows: &mut Rows<'_>) -> Result<(), Fault>
 pub(crate) fn explain(apply: &Apply<'_>, task: &Task, exit: Exit) -> Exit {
     let why = match rows::task::disconnect(task) {
         _ if !apply.has(format::DISCONNECT) || service::lasts(task) || service::has_volume(task) => return exit,
-        Duration::ZERO => "set `disconnect` to let it run without its cluster".into(),
-        span => format!("its `disconnect` of {span:?} has passed"),
+        Duration::ZERO => frozen::task::SET_DISCONNECT.into(),
+        span => frozen::task::disconnect_passed(span),
     };
     let message = if exit.message.is_empty() { why } else { format!("{}; {why}", exit.message) };
     Exit { message: rows::task::cut(&message, EXIT_MESSAGE_BYTES_MAX).into(), ..exit }

@@ -21,11 +21,12 @@ use crate::apply::Apply;
 use crate::rows::executor::{enabled_version, find, path};
 use crate::rows::{calendar, member};
 use crate::schema::EXECUTOR_ROWS;
+use crate::wording::frozen;
 
 pub(crate) fn enable(apply: &mut Apply<'_>, enable: &EnableExecutor) -> Result<Result<ExecutorRow, Reject>, Fault> {
     let EnableExecutor { name, version, members } = enable;
     if !member::are_the_servers(&apply.rows, members)? || enabled_version(&apply.head, name) >= *version {
-        return Ok(Err(refusal(name, "the members or the version have changed")));
+        return Ok(Err(refusal(name, frozen::store::EXECUTOR_OUTDATED)));
     }
     let row = match find(&apply.head, name) {
         Some(row) => ExecutorRow { version: *version, upgraded_at: apply.head.applied_index + 1, ..row.clone() },
@@ -64,7 +65,7 @@ pub(crate) fn run(apply: &mut Apply<'_>, request: &ExecutorRequest, user: &str) 
         return Ok(reply);
     }
     if changes.totals.bytes > EXECUTOR_BYTES_MAX {
-        let why = format!("its rows would have {} bytes; at most {EXECUTOR_BYTES_MAX}", changes.totals.bytes);
+        let why = frozen::store::executor_too_large(changes.totals.bytes, EXECUTOR_BYTES_MAX);
         return Err(refusal(&request.name, why).into());
     }
     for (key, value) in &changes.writes {

@@ -6,6 +6,8 @@ use cairn_model::proto::v1::Head;
 use cairn_model::rules::damage::Subject;
 use cairn_model::rules::format;
 
+use crate::wording::frozen;
+
 /// The broken invariants that the current command has met.
 #[derive(Default)]
 pub(crate) struct Found {
@@ -27,7 +29,7 @@ impl Found {
     /// Takes a subject's part out of a counter, and reports it if the counter lacks that part.
     pub(crate) fn subtract(&mut self, counter: &mut u64, part: u64, subject: impl Into<Subject>) {
         if *counter < part {
-            self.report(subject, format!("it counts for {part} in a counter that is at {counter}"));
+            self.report(subject, frozen::damage::counter_too_low(part, &counter));
         }
         *counter = if self.wraps { counter.wrapping_sub(part) } else { counter.saturating_sub(part) };
     }

@@ -44,7 +44,6 @@ use std::sync::{Arc, RwLock};
 
 use cairn_model::error::Fault;
 use cairn_model::proto::v1;
-use cairn_model::rules::format;
 
 use self::budget::Budget;
 use self::found::Found;
@@ -86,10 +85,5 @@ impl Apply<'_> {
     /// Whether the state is in `format` or a later one.
     pub(crate) fn has(&self, format: u32) -> bool {
         self.head.format >= format
-    }
-
-    /// Chooses words that become part of the state, where members of all versions must write the same.
-    pub(crate) fn wording(&self, words: &'static str, in_earlier_formats: &'static str) -> &'static str {
-        if self.has(format::WORDING) { words } else { in_earlier_formats }
     }
 }

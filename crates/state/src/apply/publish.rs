@@ -7,6 +7,7 @@ use cairn_model::rules::publish::{DNS, TRAEFIK, prefix};
 
 use crate::apply::{Apply, kv};
 use crate::rows::publish::{address, best, dns_prefix, keys, kinds, of_place, router, traefik_prefix};
+use crate::wording::frozen;
 
 /// The key prefixes under which a job is published for `kind`. An empty `kind` means scripts.
 fn prefixes(job: &str, kind: &str) -> Vec<String> {
@@ -28,11 +29,7 @@ pub(crate) fn check_free(
         for prefix in prefixes(&spec.name, kind) {
             if let Some(key) = kv::first_key(apply, prefix.as_bytes())? {
                 let key = String::from_utf8_lossy(&key).into_owned();
-                let text = format!(
-                    "job {} would be published under {prefix}, where there is somebody else's key {key}: remove it, or give the job \
-                     another name",
-                    spec.name
-                );
+                let text = frozen::job::published_key_taken(&spec.name, &prefix, &key);
                 return Ok(Err(Reject::Conflict(text)));
             }
         }

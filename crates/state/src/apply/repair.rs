@@ -11,6 +11,7 @@ use crate::apply::{self, Apply, task};
 use crate::check::{Check, tasks};
 use crate::rows::damage::{find, marked};
 use crate::schema::DAMAGE;
+use crate::wording::frozen;
 
 /// A correction can orphan another row, which the next pass finds.
 const PASSES_MAX: usize = 4;
@@ -48,7 +49,7 @@ pub(crate) fn repair(apply: &mut Apply<'_>, request: &Repair) -> Result<Result<R
         Err(reject) => return Ok(Err(reject)),
         Ok(None) => {}
         Ok(Some(subject)) if find(&apply.head, &apply.rows, &subject)?.is_none() => {
-            let why = format!("{subject} is not marked as damaged; to find what is, run: cairn cluster repair");
+            let why = frozen::damage::not_marked(&subject);
             return Ok(Err(Reject::Conflict(why)));
         }
         Ok(Some(subject)) => {

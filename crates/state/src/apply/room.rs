@@ -10,6 +10,7 @@ use cairn_model::time::ClusterTime;
 use crate::apply::{Apply, save};
 use crate::rows::room::{Share, add, counted_minus, has_room, hold_for, insert_hold, subtract};
 use crate::rows::{scheduling, task, worker};
+use crate::wording::frozen;
 
 /// Reserves what a task wants for its attempt `token`, and returns its units.
 pub(crate) fn reserve(apply: &mut Apply<'_>, id: NodeId, task: &Task, token: Token) -> Result<Vec<Units>, Fault> {
@@ -28,7 +29,7 @@ pub(crate) fn release(apply: &mut Apply<'_>, id: NodeId, task: &Task) -> Result<
     let has_it = |row: &Worker| worker::fits(&task::wanted(task), &row.used.unwrap_or_default());
     let found = worker::find(&apply.rows, id)?;
     if !found.as_ref().is_some_and(has_it) {
-        apply.found.report(task, format!("worker {id} has less reserved than task {} has", task.id));
+        apply.found.report(task, frozen::damage::too_little_reserved(id, task.id));
     }
     let Some(mut row) = found else { return Ok(()) };
     subtract(&mut row, &Share::of(task));

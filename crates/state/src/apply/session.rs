@@ -26,6 +26,7 @@ use crate::apply::Apply;
 use crate::command;
 use crate::rows::session::is_idle;
 use crate::schema::{REPLIES, ReplyKey, SESSIONS};
+use crate::wording::frozen;
 
 /// How to handle a request of a session.
 pub(crate) enum Begin {
@@ -49,8 +50,7 @@ pub(crate) fn begin(apply: &mut Apply<'_>, header: &v1::SessionHeader, user: &st
     };
     let before = Seq(row.acknowledged);
     if seq.0 == 0 || acknowledged >= seq {
-        let why =
-            format!("{seq} with {acknowledged} acknowledged; requests count from 1 and follow what they acknowledge");
+        let why = frozen::store::sequence_invalid(seq, acknowledged);
         return Ok(Begin::Refuse(Reject::Invalid { field: "session.seq".into(), why }));
     }
     if seq <= before {
@@ -148,12 +148,12 @@ pub(crate) fn open(
     user: &str,
 ) -> Result<Result<v1::OpenSessionReply, Reject>, Fault> {
     if apply.head.sessions_live >= SESSIONS_MAX {
-        return Ok(Err(Reject::LimitReached { what: "open sessions".into(), limit: SESSIONS_MAX }));
+        return Ok(Err(Reject::LimitReached { what: frozen::limit::SESSIONS.into(), limit: SESSIONS_MAX }));
     }
     let is_drawn = apply.has(format::BOUNDED) && open.id != 0;
     let session = SessionId(if is_drawn { open.id } else { apply.head.sessions_opened + 1 });
     if SESSIONS.get(&apply.rows, session)?.is_some() {
-        return Ok(Err(Reject::Conflict(format!("there is a session {session} already; open another"))));
+        return Ok(Err(Reject::Conflict(frozen::store::session_exists(session))));
     }
     apply.head.sessions_opened += 1;
     apply.head.sessions_live += 1;

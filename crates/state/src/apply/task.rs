@@ -38,6 +38,7 @@ use crate::rows::{self, calendar, credential, worker};
 use crate::schema::{
     ASSIGNED, AssignedKey, ENDED, INPUTS, ONCE, ONCE_TIMES, OnceTimeKey, PACKAGED, PENDING, TASK_NAMES, TASKS, once_key,
 };
+use crate::wording::frozen;
 
 fn given_name(id: TaskId) -> String {
     format!("task-{id}")
@@ -142,18 +143,18 @@ fn submit_spec(
         // Earlier formats compare no options, and count a stopping task as the submitted one.
         let is_strict = apply.has(format::DISCONNECT);
         let why = match live.spec.map(untraced) == Some(untraced(spec.clone())) {
-            _ if is_strict && live.stop_wanted => "is stopping; wait for its end",
+            _ if is_strict && live.stop_wanted => frozen::task::IS_STOPPING,
             true if !is_strict || live.options == options => {
                 return Ok(Ok(v1::SubmitTaskReply { id: live.id, name: spec.name, created: false }));
             }
-            _ => "has another specification and has not ended; stop it",
+            _ => frozen::task::HAS_OTHER_SPEC,
         };
-        let text = format!("the name {:?} belongs to task {}, which {why}, or choose another name", spec.name, live.id);
+        let text = frozen::task::name_taken(&spec.name, live.id, why);
         return Ok(Err(Reject::Conflict(text)));
     }
     if !may_create(&apply.head) {
         let limit = live_max(&apply.head);
-        return Ok(Err(Reject::LimitReached { what: "tasks that have not ended".into(), limit }));
+        return Ok(Err(Reject::LimitReached { what: frozen::limit::UNENDED_TASKS.into(), limit }));
     }
     if rows::namespace::split(&spec.name).1.is_empty() {
         spec.name += &given_name(next_id(apply));
@@ -177,7 +178,7 @@ pub(crate) fn submit_with(
     }
     let bytes = request.input.len() as u64;
     if apply.head.inputs_bytes + bytes > INPUTS_BYTES_MAX {
-        return Ok(Err(Reject::LimitReached { what: "bytes of standard input".into(), limit: INPUTS_BYTES_MAX }));
+        return Ok(Err(Reject::LimitReached { what: frozen::limit::INPUT_BYTES.into(), limit: INPUTS_BYTES_MAX }));
     }
     let options = v1::TaskOptions { has_input: bytes > 0, ..request.options.clone().unwrap_or_default() };
     let options = (options != v1::TaskOptions::default()).then_some(options);
@@ -238,7 +239,7 @@ pub(crate) fn create(apply: &mut Apply<'_>, task: Task) -> Result<TaskId, Fault>
 
 pub(crate) fn stop(apply: &mut Apply<'_>, id: TaskId) -> Result<Result<v1::StopTaskReply, Reject>, Fault> {
     let Some(mut task) = find(&apply.rows, id)? else {
-        return Ok(Err(Reject::NotFound(format!("task {id}"))));
+        return Ok(Err(Reject::NotFound(frozen::noun::task(id))));
     };
     if !is_ended(&task) {
         task.stop_wanted = true;
@@ -286,7 +287,7 @@ pub(crate) fn report(
         if worker::find(&apply.rows, NodeId(worker))?.is_some_and(|worker| worker.epoch != report.epoch) {
             // The stale report may say that the attempt did not start, although it may have started since.
             sometimes!("a report came late, from another life of its worker");
-            return Ok(Err(Reject::Conflict(format!("worker {worker} has another lease since"))));
+            return Ok(Err(Reject::Conflict(frozen::task::other_lease(worker))));
         }
     }
     match &report.exit {
@@ -319,7 +320,7 @@ pub(crate) fn lose(apply: &mut Apply<'_>, id: TaskId, why: &str) -> Result<(), F
 pub(crate) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) -> Result<(), Fault> {
     let exit = match std::mem::take(&mut task.preempted_by) {
         by @ 1.. if exit.reason() == Reason::Stopped && !task.stop_wanted => {
-            Exit { reason: Reason::Preempted.into(), message: format!("task {by} needed its room"), ..exit }
+            Exit { reason: Reason::Preempted.into(), message: frozen::task::preempted_by(by), ..exit }
         }
         _ if exit.reason() == Reason::LeaseEnded => {
             disconnect::explain(apply, task, rows::service::explain_exit(task, exit))
@@ -329,7 +330,7 @@ pub(crate) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) ->
     let from = task.phase();
     let now = apply.head.cluster_time_ms;
     let (TaskPhase::Assigned | TaskPhase::Running, Some(attempt)) = (from, task.attempts.last_mut()) else {
-        apply.found.report(&*task, format!("task {} is listed for a worker, and has no attempt", task.id));
+        apply.found.report(&*task, frozen::damage::listed_without_attempt(task.id));
         return Ok(());
     };
     let id = NodeId(attempt.worker);

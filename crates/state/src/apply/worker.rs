@@ -27,7 +27,7 @@ use crate::apply::{Apply, disconnect, event, save, service};
 use crate::rows::feed::Change;
 use crate::rows::worker::{find, is_due, is_expired, is_legal, since_renewal};
 use crate::rows::{self, credential, member, task, vm};
-use crate::wording::EventDetail;
+use crate::wording::{EventDetail, frozen};
 
 fn go(apply: &mut Apply<'_>, worker: &mut Worker, from: Option<WorkerStatus>, to: WorkerStatus) -> Result<(), Fault> {
     assert!(is_legal(from, to), "worker {} cannot go from {from:?} to {to:?}", worker.id);
@@ -63,7 +63,7 @@ pub(crate) fn register(
         return Ok(Err(reject));
     }
     if !member::is_live(&apply.rows, NodeId(request.worker))? {
-        return Ok(Err(Reject::NotFound(format!("member {}", request.worker))));
+        return Ok(Err(Reject::NotFound(frozen::noun::member(request.worker))));
     }
     let found = find(&apply.rows, NodeId(request.worker))?;
     let from = found.as_ref().map(Worker::status);
@@ -105,7 +105,7 @@ pub(crate) fn renew(
     match under_lease(apply, NodeId(request.worker), Some(request.epoch))? {
         // A member that was paused forwards old renewals, perhaps after their worker has died.
         Ok(worker) if (1..worker.renewal).contains(&request.number) => {
-            Ok(Err(Reject::Conflict(format!("worker {} has sent a later renewal", worker.id))))
+            Ok(Err(Reject::Conflict(frozen::task::later_renewal(worker.id))))
         }
         Ok(mut worker) => {
             if apply.has(format::ROLLOUTS) {
@@ -175,18 +175,18 @@ pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -
     };
     if apply.has(format::BOUNDED) && !request.wish && ![0, request.life].contains(&worker.life) {
         sometimes!("what a worker had said in another life came late");
-        return Ok(Err(Reject::Conflict(format!("worker {id} has begun another life since"))));
+        return Ok(Err(Reject::Conflict(frozen::task::other_life(id))));
     }
     let from = worker.status();
     let to = request.status();
     if !is_legal(Some(from), to) {
-        let why = format!("{}: a worker is online, draining or offline", request.status);
+        let why = frozen::task::status_invalid(request.status);
         return Ok(Err(Reject::Invalid { field: "status".into(), why }));
     }
     if to == WorkerStatus::Offline {
         for task in task::ids_of_worker(&apply.rows, id)? {
             if !task::find(&apply.rows, task)?.is_some_and(|task| rows::service::lasts(&task)) {
-                return Ok(Err(Reject::Conflict(format!("worker {id} still has tasks; drain it first"))));
+                return Ok(Err(Reject::Conflict(frozen::task::worker_has_tasks(id))));
             }
         }
         worker.away_ms = request.away_ms.min(WORKER_AWAY.as_millis() as u64);
@@ -212,7 +212,7 @@ fn wish(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<Result<(
         return Ok(Err(Reject::WorkerOffline(id)));
     };
     if to == WorkerStatus::Unspecified {
-        let why = format!("{}: a worker is online, draining or offline", request.status);
+        let why = frozen::task::status_invalid(request.status);
         return Ok(Err(Reject::Invalid { field: "status".into(), why }));
     }
     worker.drain_wanted = to == WorkerStatus::Draining;

@@ -12,6 +12,7 @@ use crate::rows::job::{find, lost_version, runs, version};
 use crate::rows::workflow::{self, object};
 use crate::rows::{namespace, task, volume};
 use crate::schema::{ASSIGNED, AssignedKey, INSTANCES, JOB_RUNS, JOB_VERSIONS, JOBS, NETWORKS, VOLUME_ROWS};
+use crate::wording::frozen;
 
 /// Checks all jobs. Their tasks were checked before.
 pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
@@ -66,7 +67,7 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
 
 fn exists(check: &mut Check<'_>, job: String, named_in: Table) -> Result<(), Fault> {
     if !JOBS.contains(&check.rows, &job)? {
-        check.damaged(Subject::Job(job), format!("the table {:?} has it, but its own row is lost", named_in.name()));
+        check.damaged(Subject::Job(job), frozen::damage::job_row_lost(named_in.name()));
     }
     Ok(())
 }
@@ -75,7 +76,7 @@ fn exists(check: &mut Check<'_>, job: String, named_in: Table) -> Result<(), Fau
 fn lost_part(rows: &impl Read, job: &Job, has_volumes: bool) -> Result<Option<String>, Fault> {
     for run in runs::live(rows, &job.name)? {
         if version(rows, &job.name, run.version)?.is_none_or(|spec| spec.steps.len() != run.steps.len()) {
-            return Ok(Some(format!("run {} has lost its version", run.run)));
+            return Ok(Some(frozen::damage::run_without_version(run.run)));
         }
         for step in run.steps.iter().filter(|step| runs::outcome(step).is_none()) {
             let is_live = match step.workflow_run.split_once('/') {
@@ -83,17 +84,17 @@ fn lost_part(rows: &impl Read, job: &Job, has_volumes: bool) -> Result<Option<St
                 None => step.task == 0 || task::find(rows, TaskId(step.task))?.is_some_and(|it| !task::is_ended(&it)),
             };
             if !is_live {
-                return Ok(Some(format!("run {} waits for the step {:?}, which is not running", run.run, step.name)));
+                return Ok(Some(frozen::damage::step_not_running(run.run, &step.name)));
             }
         }
     }
     for entry in &job.deployments {
         if object::deployment(rows, entry.id)?.is_none() {
-            return Ok(Some(format!("its deployment {} is lost", entry.id)));
+            return Ok(Some(frozen::damage::deployment_lost(entry.id)));
         }
     }
     let is_lost = has_volumes && !job.volume.is_empty() && volume::find(rows, &job.volume)?.is_none();
-    Ok(is_lost.then(|| format!("its volume {} is lost", job.volume)))
+    Ok(is_lost.then(|| frozen::damage::volume_lost(&job.volume)))
 }
 
 /// Whether a task's job exists, and knows of it.

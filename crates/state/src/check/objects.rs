@@ -18,6 +18,7 @@ use crate::schema::{
     OBJECT_SIZES, OBJECT_STATES, PINNED_RUNS, Part, SizeKey, Topic,
 };
 use crate::storage::{Codec, Key, Range};
+use crate::wording::frozen;
 
 /// Checks that a call is found by its id and its idempotency key.
 pub(crate) fn call(check: &mut Check<'_>, run: &Run) -> Result<(), Fault> {
@@ -28,9 +29,7 @@ pub(crate) fn call(check: &mut Check<'_>, run: &Run) -> Result<(), Fault> {
     match results::row(&check.rows, &run.key)? {
         None => check.expect(&INVOCATIONS.at(&run.key), &own)?,
         Some(row) if (&row.workflow, &row.id) == (&run.workflow, &run.id) => {}
-        Some(row) => {
-            check.damaged(run, format!("its id {} is also that of {}/{}", id_of(&run.key), row.workflow, row.id))
-        }
+        Some(row) => check.damaged(run, frozen::damage::id_shared(id_of(&run.key), &row.workflow, &row.id)),
     }
     // The key of an ended call is checked with its kept result.
     if is_ended(run) {
@@ -39,7 +38,7 @@ pub(crate) fn call(check: &mut Check<'_>, run: &Run) -> Result<(), Fault> {
     let Some(once) = once else { return Ok(()) };
     let once = IDEMPOTENCY_KEYS.at(once);
     if check.is_owned(&once) {
-        check.damaged(run, "another call has its idempotency key".into());
+        check.damaged(run, frozen::damage::IDEMPOTENCY_KEY_SHARED.into());
         return Ok(());
     }
     check.expect(&once, &run.key)
@@ -108,7 +107,7 @@ fn objects(check: &mut Check<'_>) -> Result<(), Fault> {
         total += size.bytes;
         // A corrected size would hide the loss.
         match store::size(&rows, object)?.entries {
-            had if had > size.entries => check.damaged(object, format!("it has {} of {had} values", size.entries)),
+            had if had > size.entries => check.damaged(object, frozen::damage::values_lost(size.entries, had)),
             _ if size.entries == 0 => check.no_others(OBJECT_SIZES.under(Part(object)))?,
             _ => check.expect(&OBJECT_SIZES.at(SizeKey { object: Part(object) }), &size)?,
         }

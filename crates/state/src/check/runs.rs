@@ -18,6 +18,7 @@ use crate::schema::{
     RETRYING_RUNS, RUN_ENTRIES, RUN_HOSTS, RUNS, RunKey, SERVED_VERSIONS, SERVING_HOSTS, SIGNAL_KEYS, SIGNAL_ORDER,
     STUCK_RUNS, SUSPECT_RUNS, ServedKey, TASK_WAITERS, TaskWaiterKey, WORKFLOWS, WorkflowVersion,
 };
+use crate::wording::frozen;
 
 pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     let is_durable = check.head.format >= format::DURABLE_RUNS;
@@ -84,17 +85,14 @@ fn one_run(check: &mut Check<'_>, key: &RunKey, run: Run) -> Result<(), Fault> {
         Ok(())
     })?;
     if (entries, bytes) != (run.entries, run.bytes) {
-        check.damaged(
-            &run,
-            format!("its journal has {entries} of {} entries, and {bytes} of {} bytes", run.entries, run.bytes),
-        );
+        check.damaged(&run, frozen::damage::journal_incomplete(entries, run.entries, bytes, run.bytes));
     }
     for pending in run.pending.iter().filter(|it| it.task > 0 && !is_ended(&run)) {
         let waiter = TaskWaiterKey { task: TaskId(pending.task), run: run.number, call: pending.call };
         if is_live_task(check, pending.task)? {
             check.expect(&TASK_WAITERS.at(waiter), key)?
         } else {
-            check.damaged(&run, format!("it waits for task {}, which is not running", pending.task))
+            check.damaged(&run, frozen::damage::awaited_task_not_running(pending.task))
         }
     }
     if run.host > 0 && !RUN_HOSTS.contains(&check.rows, run.host)? {

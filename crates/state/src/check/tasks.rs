@@ -15,6 +15,7 @@ use crate::schema::{
     ASSIGNED, AssignedKey, ENDED, INPUTS, INSTANCES, InstanceKey, ONCE, ONCE_TIMES, OnceTimeKey, PACKAGED, PENDING,
     TASK_NAMES, TASK_USAGE, TASKS, VOLUME_ROWS, WORKERS,
 };
+use crate::wording::frozen;
 
 /// What follows from the live tasks.
 #[derive(Default)]
@@ -63,7 +64,7 @@ pub(crate) fn check(check: &mut Check<'_>, workers: Vec<Worker>) -> Result<(), F
         };
         match (has_owner, task::is_ended(&task)) {
             (false, true) => check.orphan(&stored.slot()),
-            (false, false) => check.damaged(&task, format!("it has lost track of task {}", task.id)),
+            (false, false) => check.damaged(&task, frozen::damage::task_untracked(task.id)),
             (true, _) => {}
         }
         if task::is_ended(&task) { Ok(()) } else { live_task(check, &task, &mut totals) }
@@ -115,7 +116,7 @@ fn live_task(check: &mut Check<'_>, task: &Task, totals: &mut Totals) -> Result<
         match INPUTS.at(id).value_len(&check.rows)? {
             Some(bytes) => totals.input_bytes += bytes as u64,
             None if task.stop_wanted => {}
-            None => check.damaged(task, "its standard input is lost".into()),
+            None => check.damaged(task, frozen::damage::INPUT_LOST.into()),
         }
     }
     if task.job.is_empty() && check.head.format >= format::ACCESS {
@@ -132,7 +133,7 @@ fn live_task(check: &mut Check<'_>, task: &Task, totals: &mut Totals) -> Result<
         return check.expect(&PENDING.at(id), &());
     }
     let Some(attempt) = task::current(task) else {
-        check.damaged(task, format!("task {} is assigned, and has no attempt", task.id));
+        check.damaged(task, frozen::damage::assigned_without_attempt(task.id));
         return Ok(());
     };
     totals.tokens.insert(attempt.token);

@@ -7,6 +7,7 @@ use cairn_model::table::Read;
 
 use crate::rows::job;
 use crate::schema::DAMAGE;
+use crate::wording::frozen;
 
 /// Why a subject is marked as damaged, if it is.
 pub(crate) fn find(head: &Head, rows: &impl Read, subject: &Subject) -> Result<Option<String>, Fault> {
@@ -33,5 +34,5 @@ pub fn marked(rows: &impl Read) -> Result<Vec<Damage>, Fault> {
 }
 
 pub(crate) fn reject(subject: &Subject, why: &str) -> Reject {
-    Reject::Conflict(format!("{subject} is damaged: {why}; have root run: cairn cluster repair"))
+    Reject::Conflict(frozen::damage::is_damaged(subject, why))
 }

@@ -9,6 +9,7 @@ pub use cairn_model::rules::scheduling::{label, of, priority};
 use cairn_model::table::Read;
 
 use crate::rows::{job, namespace, service, task};
+use crate::wording::frozen;
 
 /// The counted resources that a task wants.
 pub fn counted(task: &Task) -> &[Counted] {
@@ -109,8 +110,8 @@ pub enum Violation<'a> {
 impl fmt::Display for Violation<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Named(id) => write!(f, "not worker {id}, which it names"),
-            Self::Constraint(rule) => write!(f, "excluded by the constraint {rule}"),
+            Self::Named(id) => f.write_str(&frozen::task::not_the_named_worker(id)),
+            Self::Constraint(rule) => f.write_str(&frozen::task::excluded_by_constraint(rule)),
         }
     }
 }

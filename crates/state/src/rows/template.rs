@@ -14,6 +14,7 @@ use cairn_model::table::Read;
 use crate::rows::kv::Store;
 use crate::rows::view::View;
 use crate::rows::{job, namespace, publish};
+use crate::wording::frozen;
 
 /// The services whose addresses restart a service's instances when they change.
 pub fn restarted_by(spec: &JobSpec) -> Vec<String> {
@@ -34,11 +35,11 @@ pub fn check_cycles(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Rejec
     while let Some((name, reader)) = open.pop() {
         if name == spec.name {
             let whose = if reader == name {
-                "the job's own addresses".into()
+                frozen::job::OWN_ADDRESSES.into()
             } else {
-                format!("addresses that lead to job {reader}, whose template reads this job's")
+                frozen::job::addresses_of_reader(&reader)
             };
-            let why = format!("it reads {whose}, so restarts would never end; set on_change to a signal or \"none\"");
+            let why = frozen::job::restart_cycle(&whose);
             return Ok(Err(Reject::Invalid { field: "template".into(), why }));
         }
         if seen.insert(name.clone())

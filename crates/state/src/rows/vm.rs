@@ -8,6 +8,7 @@ pub use cairn_model::rules::vm::{FIRECRACKER, WORKER_ROOTFS, files, of, origin};
 pub(crate) use cairn_model::rules::vm::{has_disk, of_task};
 
 use crate::rows::{network, task};
+use crate::wording::frozen;
 
 /// The features that a VM's settings imply.
 pub(crate) fn features(guest: &Guest) -> impl Iterator<Item = &str> {
@@ -24,19 +25,14 @@ pub(crate) fn features(guest: &Guest) -> impl Iterator<Item = &str> {
 pub(crate) fn check_put(job: &Job, before: &JobSpec, spec: &JobSpec) -> Result<(), Reject> {
     if let Some((old, new)) = of(before).zip(of(spec)).filter(|(old, new)| old.driver != new.driver) {
         let [old, new] = [old, new].map(Guest::driver_name);
-        let text =
-            format!("{} has the driver {old}, whose disk {new} cannot use; give the new VM another name", job.name);
+        let text = frozen::volume::driver_differs(&job.name, old, new);
         return Err(Reject::Conflict(text));
     }
     let image = |spec: &JobSpec| of(spec).and_then(|guest| guest.image.clone()).map(|image| image.hash);
     if job.home == 0 || image(before) == image(spec) {
         return Ok(());
     }
-    let text = format!(
-        "the disk of {0} is made from its first image, and would stay; give the new VM another name, or remove {0} \
-         first, which deletes its disk",
-        job.name
-    );
+    let text = frozen::volume::image_differs(&job.name);
     Err(Reject::Conflict(text))
 }
 

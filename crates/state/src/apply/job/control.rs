@@ -12,7 +12,7 @@ use crate::apply::{Apply, event, save, service};
 use crate::rows::feed::Change;
 use crate::rows::job::{find, spec};
 use crate::rows::{self, calendar, vm};
-use crate::wording::{EventDetail, Refusal, RefusalDetail};
+use crate::wording::{EventDetail, Refusal, RefusalDetail, frozen};
 
 pub(crate) fn control<'a>(
     apply: &mut Apply<'_>,
@@ -119,6 +119,6 @@ fn trigger(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec) -> Result<Resul
     {
         return Ok(Err(super::not_ended(run.run, &job.name)));
     }
-    let too_many = Reject::Conflict(format!("{JOB_RUNS_KEPT} runs of job {} have not ended", job.name));
+    let too_many = Reject::Conflict(frozen::job::too_many_runs(JOB_RUNS_KEPT, &job.name));
     Ok(runs::begin(apply, job, spec, 0)?.ok_or(too_many))
 }

@@ -39,7 +39,7 @@ use crate::rows::network::allocation::Outcome;
 use crate::rows::service::preparation;
 use crate::rows::{self, calendar, namespace};
 use crate::schema::{JOB_RUNS, JOB_VERSIONS, JOBS, JobKey};
-use crate::wording::EventDetail;
+use crate::wording::{EventDetail, frozen};
 
 pub(crate) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::PutJobReply, Reject>, Fault> {
     put_because(apply, put, "")
@@ -52,13 +52,13 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
         Err(reject) => return Ok(Err(reject)),
     };
     let Some(now) = calendar::now(&apply.head) else {
-        let text = "the cluster does not know the time yet; try again in a moment";
+        let text = frozen::job::NO_CALENDAR;
         return Ok(Err(Reject::Conflict(text.into())));
     };
     let found = find(&apply.rows, &spec.name)?;
     let version = found.as_ref().map_or(0, |job| job.version);
     if put.replaces.is_some_and(|replaces| replaces != version) {
-        let text = format!("job {} is at version {version}, not {}", spec.name, put.replaces.unwrap_or_default());
+        let text = frozen::job::version_differs(&spec.name, version, put.replaces.unwrap_or_default());
         return Ok(Err(Reject::Conflict(text)));
     }
     if found.is_none() && apply.head.jobs >= JOBS_MAX {
@@ -144,7 +144,7 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
     volume::update_reserves(apply, &job)?;
     let run = if runs_now { runs::begin(apply, &mut job, spec, 0)? } else { Some(0) };
     let Some(run) = run else {
-        let text = format!("{JOB_RUNS_KEPT} runs of job {} have not ended", job.name);
+        let text = frozen::job::too_many_runs(JOB_RUNS_KEPT, &job.name);
         return Ok(Err(Reject::Conflict(text)));
     };
     service::drop_obsolete_hook(apply, &job)?;
@@ -164,7 +164,7 @@ fn disown_versions(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fault> {
 }
 
 fn not_ended(run: u64, job: &str) -> Reject {
-    Reject::Conflict(format!("run {run} of job {job} has not ended; wait for it, or stop the job"))
+    Reject::Conflict(frozen::job::run_not_ended(run, job))
 }
 
 /// Adds a version of a job's specification. Deletes old versions beyond the limit, unless they are in use.
@@ -231,7 +231,7 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
 
 pub(crate) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v1::StopJobReply, Reject>, Fault> {
     let Some(mut job) = find(&apply.rows, &stop.name)? else {
-        return Ok(Err(Reject::NotFound(format!("job {}", stop.name))));
+        return Ok(Err(Reject::NotFound(frozen::noun::job(&stop.name))));
     };
     if !job.stopped {
         job.stopped = true;

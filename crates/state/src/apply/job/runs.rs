@@ -19,7 +19,7 @@ use crate::rows::job::runs::{live, outcome, run_of};
 use crate::rows::job::{all, find, past, spec, version};
 use crate::rows::{self, calendar};
 use crate::schema::{JOB_RUNS, JobKey};
-use crate::wording::EventDetail;
+use crate::wording::{EventDetail, frozen};
 
 /// The variable in which a run of a schedule finds its time, in RFC 3339 and UTC.
 const SCHEDULED_TIME: &str = "CAIRN_SCHEDULED_TIME";
@@ -241,7 +241,7 @@ fn on_step_ended(
     is_it: impl Fn(&RunStep) -> bool,
 ) -> Result<(), Fault> {
     let Some(mut run) = run_of(&apply.rows, name, number)? else {
-        apply.found.report(Subject::Job(name.into()), format!("run {number} has a step, and no row"));
+        apply.found.report(Subject::Job(name.into()), frozen::damage::step_without_run(number));
         return Ok(());
     };
     let Some(at) = run.steps.iter().position(is_it) else { return Ok(()) };
@@ -257,7 +257,7 @@ fn on_step_ended(
         .filter(|spec| spec.steps.len() == run.steps.len() || !apply.has(format::CONTAINMENT))
     {
         Some(spec) => go_on(apply, name, &spec, &mut run)?,
-        None => apply.found.report(Subject::Job(name.into()), format!("run {number} has lost its version")),
+        None => apply.found.report(Subject::Job(name.into()), frozen::damage::run_without_version(number)),
     }
     write_run(apply, name, &run)?;
     let Some(job) = find(&apply.rows, name)? else { return Ok(()) };

@@ -8,6 +8,7 @@ use crate::apply::Apply;
 use crate::rows::namespace::blobs::{check, counted, is_recent, reservations};
 use crate::rows::namespace::store::deployed_by;
 use crate::schema::{BLOB_RESERVATIONS, BlobKey};
+use crate::wording::frozen;
 
 /// An upload names no namespace, so it counts against the first of its caller's that has space.
 pub(crate) fn reserve(
@@ -21,7 +22,7 @@ pub(crate) fn reserve(
     for namespace in deployed_by(&apply.rows, rights)? {
         let earlier = reservations(&apply.rows, &namespace)?;
         if earlier.iter().filter(|row| is_recent(&apply.head, row)).count() >= BLOB_RESERVATIONS_MAX {
-            let what = format!("the uploads of the namespace {namespace} within {BLOB_RESERVATION:?}");
+            let what = frozen::limit::uploads(&namespace, BLOB_RESERVATION);
             refusal = Reject::LimitReached { what, limit: BLOB_RESERVATIONS_MAX as u64 };
         } else if let Err(reject) = check(&apply.head, &apply.rows, &namespace, &[&file])? {
             refusal = reject;

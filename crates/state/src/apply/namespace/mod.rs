@@ -24,20 +24,21 @@ use crate::rows::namespace::{self, all, find, not_found};
 use crate::rows::workflow::object;
 use crate::rows::{job, network, publish, task, volume};
 use crate::schema::{NAMESPACE_ROWS, TASK_NAMES};
+use crate::wording::frozen;
 
 pub(crate) fn create(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<(), Reject>, Fault> {
     let name = &row.name;
     let others = all(&apply.rows)?;
-    let conflict = |why: String| Ok(Err(Reject::Conflict(format!("namespace {name} {why}"))));
+    let conflict = |why: String| Ok(Err(Reject::Conflict(frozen::namespace::conflict(name, &why))));
     match others.iter().find(|other| uid(&other.name) == uid(name)) {
-        Some(other) if other.name == *name => return conflict(format!("exists; see: cairn namespace update {name}")),
-        Some(other) => return conflict(format!("would have the Unix user id of {}; choose another name", other.name)),
+        Some(other) if other.name == *name => return conflict(frozen::namespace::exists(name)),
+        Some(other) => return conflict(frozen::namespace::uid_taken(&other.name)),
         None => {}
     }
     if let Some(job) = job::find(&apply.rows, name)?
         && publish::has_dns(&job::spec(&apply.rows, &job)?)
     {
-        return conflict(format!("would share its DNS domain with the service {name}; choose another name"));
+        return conflict(frozen::namespace::domain_taken(name));
     }
     if others.len() >= NAMESPACES_MAX {
         return Ok(Err(Reject::LimitReached { what: "namespaces".into(), limit: NAMESPACES_MAX as u64 }));
@@ -69,32 +70,32 @@ fn live_task(rows: &impl Read, namespace: &str) -> Result<Option<String>, Fault>
 pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Reject>, Fault> {
     let rows = &apply.rows;
     let why = if name == DEFAULT {
-        "is built in".into()
+        frozen::namespace::IS_BUILT_IN.into()
     } else if find(rows, name)?.is_none() {
         return Ok(Err(not_found(name)));
     } else if let Some(job) = job::all(rows)?.iter().find(|job| of(&job.name) == name) {
-        format!("has the job {0}; first: cairn job stop --remove {0}", job.name)
+        frozen::namespace::has_job(&job.name)
     } else if let Some(task) = live_task(rows, name)? {
-        format!("has the task {task}; first: cairn task stop {task}")
+        frozen::namespace::has_task(&task)
     } else if let Some(volume) = volume::all(rows)?.iter().find(|volume| !volume.is_deleted && of(&volume.job) == name)
     {
-        format!("has the volume {0}; first: cairn volume delete {0}", volume.name)
+        frozen::namespace::has_volume(&volume.name)
     } else if let Some(network) =
         network::all(rows)?.iter().find(|it| it.namespace() == name && !it.is_for_containers())
     {
-        format!("has the network {0}; first: cairn network delete {0}", network.name())
+        frozen::namespace::has_network(network.name())
     } else if let Some(it) = object::deployments(rows)?.iter().find(|it| it.namespace == name) {
-        format!("has the deployment {0}; first: cairn deployment remove {0}", it.id)
+        frozen::namespace::has_deployment(it.id)
     } else if let Some(it) = object::first_name_of(rows, name)? {
         // A new namespace of this name would inherit them.
-        format!("has objects or runs of {it}; first: cairn object delete --all {it}; cairn workflow delete --all {it}")
+        frozen::namespace::has_runs(&it)
     } else {
         NAMESPACE_ROWS.remove(&mut apply.rows, name)?;
         blobs::forget(apply, name)?;
         containers::on_namespace_deleted(apply, name)?;
         return auth::forget_namespace(apply, name).map(Ok);
     };
-    Ok(Err(Reject::Conflict(format!("namespace {name} {why}"))))
+    Ok(Err(Reject::Conflict(frozen::namespace::conflict(name, &why))))
 }
 
 pub(crate) fn grant(apply: &mut Apply<'_>, grant: &NamespaceGrant, adds: bool) -> Result<Result<(), Reject>, Fault> {

@@ -22,6 +22,7 @@ use crate::apply::{Apply, kv};
 use crate::rows::network::allocation::network_of;
 use crate::rows::network::{find, not_found};
 use crate::rows::{member, namespace, vm};
+use crate::wording::frozen;
 
 /// Gives a job the address that [`check_put`] has chosen.
 pub(crate) fn take(apply: &mut Apply<'_>, spec: &JobSpec, address: Ipv4Addr) -> Result<(), Fault> {
@@ -49,11 +50,11 @@ pub(super) fn release(apply: &mut Apply<'_>, name: &str, address: Ipv4Addr) -> R
         return write(apply, &network).map(Ok);
     }
     let Some(at) = network.allocations.iter().position(|it| it.address == address.to_bits()) else {
-        return Ok(Err(Reject::NotFound(format!("held address {address} in the network {name}"))));
+        return Ok(Err(Reject::NotFound(frozen::noun::held_address(address, name))));
     };
     match &*network.allocations.remove(at).job {
         "" => write(apply, &network).map(Ok),
-        job => Ok(Err(Reject::Conflict(format!("{address} belongs to the VM {job}; only a held address is released")))),
+        job => Ok(Err(Reject::Conflict(frozen::network::address_not_held(address, job)))),
     }
 }
 

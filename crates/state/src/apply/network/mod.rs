@@ -26,6 +26,7 @@ use crate::rows::feed::Change;
 use crate::rows::network::{all, find, guests, not_found};
 use crate::rows::{self, member, namespace};
 use crate::schema::NETWORKS;
+use crate::wording::frozen;
 
 /// Other users of VXLAN on a worker tend to count their identifiers from 1 or 4096.
 const FIRST_ID: u32 = 0xc0_0000;
@@ -73,10 +74,10 @@ fn create(apply: &mut Apply<'_>, mut spec: NetworkSpec) -> Result<Result<(), Rej
         return Ok(Err(namespace::not_found(&spec.namespace)));
     }
     let name = &spec.name;
-    let conflict = |why: String| Ok(Err(Reject::Conflict(format!("network {name}: {why}"))));
+    let conflict = |why: String| Ok(Err(Reject::Conflict(frozen::network::conflict(name, &why))));
     match find(&apply.rows, name)? {
         Some(same) if same.spec.as_ref() == Some(&spec) => return Ok(Ok(())),
-        Some(_) => return conflict(format!("it exists with other settings; see: cairn network status {name}")),
+        Some(_) => return conflict(frozen::network::exists(name)),
         None => {}
     }
     let others = all(&apply.rows)?;
@@ -84,9 +85,7 @@ fn create(apply: &mut Apply<'_>, mut spec: NetworkSpec) -> Result<Result<(), Rej
         if let Some(other) = rows::network::containers::of_namespace(&apply.rows, &spec.namespace)? {
             let namespace = &spec.namespace;
             let other = other.name();
-            return conflict(format!(
-                "the containers of {namespace} have a network; first: cairn network delete {other}"
-            ));
+            return conflict(frozen::network::containers_have_one(namespace, other));
         }
     } else if others.iter().filter(|other| !other.is_for_containers()).count() >= NETWORKS_MAX {
         return Ok(Err(Reject::LimitReached { what: "networks".into(), limit: NETWORKS_MAX as u64 }));
@@ -94,23 +93,23 @@ fn create(apply: &mut Apply<'_>, mut spec: NetworkSpec) -> Result<Result<(), Rej
     for other in &others {
         let taken = other.pool()?.range;
         if overlap(range, taken) {
-            return conflict(format!("{range} overlaps {taken} of the network {}", other.name()));
+            return conflict(frozen::network::overlaps(range, taken, other.name()));
         }
         if let Some(server) = name_server_in(&spec, taken) {
-            return conflict(format!("its guests cannot reach {server}, which is in the network {}", other.name()));
+            return conflict(frozen::network::name_server_unreachable(server, other.name()));
         }
         if let Some(server) = other.spec.as_ref().and_then(|other| name_server_in(other, range)) {
-            return conflict(format!("{range} contains the name server {server} of the network {}", other.name()));
+            return conflict(frozen::network::contains_name_server(range, server, other.name()));
         }
     }
     for member in member::all(&apply.rows)?.iter().filter(|member| member.role() != MemberRole::Removed) {
         if member.address.parse::<SocketAddrV4>().is_ok_and(|address| range.contains(address.ip())) {
-            return conflict(format!("{range} contains the address {} of node {}", member.address, member.id));
+            return conflict(frozen::network::contains_node(range, &member.address, member.id));
         }
     }
     if let Some(key) = kv::first_key(apply, dns_prefix(name).as_bytes())? {
         let key = String::from_utf8_lossy(&key);
-        return conflict(format!("its DNS records would replace the key {key}; delete that, or choose another name"));
+        return conflict(frozen::network::dns_key_taken(&key));
     }
     let id = draw_id(apply)?;
     write(apply, &Network { spec: Some(spec), id, ..Network::default() }).map(Ok)
@@ -130,13 +129,12 @@ fn draw_id(apply: &mut Apply<'_>) -> Result<u32, Fault> {
 fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Reject>, Fault> {
     let Some(network) = find(&apply.rows, name)? else { return Ok(Err(not_found(name))) };
     if let Some(user) = network.allocations.iter().find(|it| !it.job.is_empty()) {
-        let why = format!("network {name} is in use by the VM {}; see: cairn network status {name}", user.job);
+        let why = frozen::network::used_by_vm(name, &user.job);
         return Ok(Err(Reject::Conflict(why)));
     }
     let tasks = network.endpoints.iter().filter(|it| it.held_until_ms == 0).map(|it| &it.task);
     if let Some(user) = network.services.iter().map(|it| &it.name).chain(tasks).next() {
-        let why =
-            format!("network {name} is in use by {user}, until that is removed; see: cairn network status {name}");
+        let why = frozen::network::used_by_container(name, user);
         return Ok(Err(Reject::Conflict(why)));
     }
     NETWORKS.remove(&mut apply.rows, name).map(|_| Ok(()))

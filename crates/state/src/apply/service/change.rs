@@ -14,7 +14,7 @@ use crate::apply::{Apply, event, room, save, task, volume, worker};
 use crate::rows::service::in_place;
 use crate::rows::service::prototype::prototype;
 use crate::rows::{self, job};
-use crate::wording::EventDetail;
+use crate::wording::{EventDetail, frozen};
 
 /// A new instance of the newest or the last good version; `None` if there can be none.
 fn successor(apply: &mut Apply<'_>, job: &Job, is_good: bool, place: u32) -> Result<Option<Task>, Fault> {
@@ -45,14 +45,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstances) -> Res
         silence(apply, TaskId(*id))?;
     }
     for id in &change.lose {
-        task::lose(
-            apply,
-            TaskId(*id),
-            apply.wording(
-                "its worker was removed, or unreachable for longer than it runs alone",
-                "its worker was removed, or silent for longer than it runs alone",
-            ),
-        )?;
+        task::lose(apply, TaskId(*id), frozen::task::lost_with_worker(apply.head.format))?;
     }
     for id in &change.retire {
         retire(apply, TaskId(*id))?;

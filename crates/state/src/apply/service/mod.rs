@@ -47,7 +47,7 @@ use crate::apply::{Apply, event, job, publish, room, save, task, vm};
 use crate::rows::service::{Listed, has_volume, in_place, instances};
 use crate::rows::{self, calendar};
 use crate::schema::{INSTANCES, InstanceKey};
-use crate::wording::{EventDetail, ExitFacts, PortFacts};
+use crate::wording::{EventDetail, ExitFacts, PortFacts, frozen};
 
 /// Writes a task without changing its phase.
 pub(crate) fn write(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
@@ -73,7 +73,7 @@ pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
         INSTANCES.put(&mut apply.rows, InstanceKey::of_task(task, instance.place), &())?;
     }
     let Some(mut job) = rows::job::find(&apply.rows, &task.job)? else {
-        apply.found.report(task, "it has an instance, and no row");
+        apply.found.report(task, frozen::damage::INSTANCE_WITHOUT_JOB);
         return Ok(());
     };
     job.changes += 1;

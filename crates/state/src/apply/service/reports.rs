@@ -13,7 +13,7 @@ use super::write;
 use crate::apply::{Apply, event, save, task};
 use crate::rows::service::reports::silent_from;
 use crate::rows::{self, calendar, worker};
-use crate::wording::EventDetail;
+use crate::wording::{EventDetail, frozen};
 
 /// The task, if this attempt of it runs.
 fn running(apply: &Apply<'_>, id: u64, token: u64) -> Result<Option<Task>, Fault> {
@@ -29,7 +29,7 @@ pub(crate) fn report_health(
 ) -> Result<Result<v1::ReportHealthReply, Reject>, Fault> {
     let id = NodeId(report.worker);
     if worker::find(&apply.rows, id)?.is_none_or(|worker| worker.epoch != report.epoch) {
-        return Ok(Err(Reject::Conflict(format!("worker {id} has another lease since"))));
+        return Ok(Err(Reject::Conflict(frozen::task::other_lease(id))));
     }
     for change in report.changes.iter().take(HEALTH_CHANGES_MAX) {
         if let Some(task) = running(apply, change.task, change.token)? {
@@ -117,7 +117,7 @@ pub(crate) fn report_away(
     }
     let id = NodeId(report.worker);
     let Some(row) = worker::find(&apply.rows, id)?.filter(|worker| worker.life == report.life) else {
-        return Ok(Err(Reject::Conflict(format!("worker {id} has started again"))));
+        return Ok(Err(Reject::Conflict(frozen::task::worker_restarted(id))));
     };
     let row = Worker { watched_ms: apply.head.cluster_time_ms.max(1), ..row };
     // Past the time that its node has announced, the leader would mark its instances as silent again at once.

@@ -28,6 +28,7 @@ pub(crate) use self::index::{migrate, on_restored};
 use crate::apply::Apply;
 use crate::rows;
 use crate::rows::tuple::{counters, has_expired, is_available, is_held, path};
+use crate::wording::frozen;
 
 /// The deadline after a span; none for a span of 0.
 fn after(now: u64, millis: u64) -> u64 {
@@ -81,13 +82,13 @@ fn write(
     let freed = replaces.map_or(0, |(_, old)| pattern::bytes(&old.fields));
     let here = u64::from(replaces.is_some_and(|(from, _)| from == space));
     let bounds = [
-        ("the tuples of one space", row.count + 1 - here, SPACE_TUPLES_MAX),
-        ("the bytes of one tuple space", row.bytes + bytes - here * freed, SPACE_BYTES_MAX),
-        ("the bytes of all tuples", all.bytes + bytes - freed, TUPLES_BYTES_MAX),
-        ("tuple spaces", all.spaces + u64::from(row.count == 0), SPACES_MAX),
+        (frozen::limit::TUPLES_OF_SPACE, row.count + 1 - here, SPACE_TUPLES_MAX),
+        (frozen::limit::BYTES_OF_SPACE, row.bytes + bytes - here * freed, SPACE_BYTES_MAX),
+        (frozen::limit::BYTES_OF_ALL_TUPLES, all.bytes + bytes - freed, TUPLES_BYTES_MAX),
+        (frozen::limit::TUPLE_SPACES, all.spaces + u64::from(row.count == 0), SPACES_MAX),
     ];
     if let Some((what, _, limit)) = bounds.into_iter().find(|(_, wanted, limit)| wanted > limit) {
-        let what = if replaces.is_some() { format!("{what}, for a write to {space}") } else { what.into() };
+        let what = if replaces.is_some() { frozen::limit::for_write_to(what, space) } else { what.into() };
         return Err(Reject::LimitReached { what, limit }.into());
     }
     if let Some((from, old)) = replaces {
@@ -137,7 +138,7 @@ fn held(apply: &Apply<'_>, space: &str, id: u64, delivery: u64) -> Result<Tuple,
     let is_current = |tuple: &Tuple| tuple.deliveries == delivery && is_held(tuple, now) && !tuple.is_delayed;
     rows::tuple::index::find(&apply.rows, space, id)?.filter(is_current).ok_or_else(|| {
         sometimes!("a tuple was settled after its hold");
-        Reject::Conflict(format!("the hold {id}.{delivery} in the space {space} has ended")).into()
+        Reject::Conflict(frozen::store::hold_ended(id, delivery, space)).into()
     })
 }
 

@@ -23,7 +23,7 @@ use crate::rows::volume::copies::{of_volume, understands, work_row};
 use crate::rows::volume::{all, borrow, find, find_any, is_stranded};
 use crate::rows::{member, task, worker};
 use crate::schema::{INVENTORIES, VOLUME_WORK};
-use crate::wording::EventDetail;
+use crate::wording::{EventDetail, frozen};
 
 fn change_work(apply: &mut Apply<'_>, worker: u64, change: impl FnOnce(&mut VolumeWork)) -> Result<(), Fault> {
     let before = work_row(&apply.rows, worker)?;
@@ -130,25 +130,22 @@ pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<Resu
         return Ok(Err(reject));
     }
     let name = copy.name.clone();
-    let conflict = |why: String| Ok(Err(Reject::Conflict(format!("volume {name}: {why}"))));
+    let conflict = |why: String| Ok(Err(Reject::Conflict(frozen::volume::conflict(&name, &why))));
     let copies = of_volume(&apply.rows, &name)?;
     if !copies.contains(&(worker, copy.clone())) {
-        return conflict(format!("worker {worker} has no such copy; see: cairn volume list"));
+        return conflict(frozen::volume::no_such_copy(worker));
     }
     match (find(&apply.rows, &name)?, request.adopts) {
-        (Some(volume), _) if !volume.orders.is_empty() => return conflict("an order is being executed".into()),
+        (Some(volume), _) if !volume.orders.is_empty() => return conflict(frozen::volume::ORDER_UNDER_WAY.into()),
         (Some(Volume { home, place: Some(_), .. }), false) if home == worker => {
-            return conflict(format!("this is the current copy; to delete it: cairn volume delete {name}"));
+            return conflict(frozen::volume::is_current_copy(&name));
         }
         (Some(Volume { home, job, .. }), false) if home == worker => {
-            return conflict(format!("{job} uses this copy; to delete both: cairn vm delete {job}"));
+            return conflict(frozen::volume::copy_used_by_vm(&job));
         }
         (Some(volume), false) if may_be_last(apply, &volume, &copy)? => {
             let home = volume.home;
-            return conflict(format!(
-                "this copy may be the only one, because worker {home} is not online; if that is gone, run \
-                 `cairn cluster remove {home}` and adopt a copy first"
-            ));
+            return conflict(frozen::volume::may_be_only_copy(home));
         }
         (_, false) => discard(apply, worker, copy)?,
         (None, true) if copy.is_directory => match places::for_orphan(apply, &name)? {
@@ -159,19 +156,16 @@ pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<Resu
             Err(why) => return conflict(why),
         },
         (None, true) if copy.role() == CopyRole::Partial && apply.has(format::MOVES) => {
-            return conflict("this copy is incomplete".into());
+            return conflict(frozen::volume::COPY_INCOMPLETE.into());
         }
-        (None, true) => return conflict(format!("it belongs to no VM; give it one: cairn vm create --volume {name}")),
-        (Some(_), true) if copy.role() == CopyRole::Partial => return conflict("this copy is incomplete".into()),
+        (None, true) => return conflict(frozen::volume::has_no_vm(&name)),
+        (Some(_), true) if copy.role() == CopyRole::Partial => return conflict(frozen::volume::COPY_INCOMPLETE.into()),
         (Some(volume), true) if let Some(why) = borrow::in_use(&apply.rows, &volume)? => return conflict(why),
-        (Some(Volume { attempt: 1.., job, .. }), true) => return conflict(format!("{job} is running; stop it first")),
+        (Some(Volume { attempt: 1.., job, .. }), true) => return conflict(frozen::volume::job_running(&job)),
         (Some(mut volume), true) => {
             let is_whole = |copy: &VolumeCopy| copy.generation >= volume.generation;
             if copies.iter().any(|(other, copy)| *other == volume.home && *other != worker && is_whole(copy)) {
-                return conflict(format!(
-                    "worker {0} has the current copy; use `cairn vm move`, or if it is gone: cairn cluster remove {0}",
-                    volume.home
-                ));
+                return conflict(frozen::volume::home_has_current_copy(volume.home));
             }
             adopt(apply, &mut volume, worker, &copy)?;
             settle(apply, volume)?;
@@ -190,7 +184,7 @@ pub(crate) fn report(
     }
     let worker = report.worker;
     if !member::is_live(&apply.rows, NodeId(worker))? {
-        return Ok(Err(Reject::NotFound(format!("member {worker}"))));
+        return Ok(Err(Reject::NotFound(frozen::noun::member(worker))));
     }
     if let Some(inventory) = &report.inventory {
         take_inventory(apply, worker, inventory)?;

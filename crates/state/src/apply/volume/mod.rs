@@ -42,6 +42,7 @@ use crate::rows::volume::{all, find, find_any, is_stranded, of_task};
 use crate::rows::{self, job, service, task, vm, worker};
 use crate::schema::VOLUME_ROWS;
 use crate::storage::Rows;
+use crate::wording::frozen;
 
 /// Stores a row, and updates the job and the workers' work by it.
 fn write(apply: &mut Apply<'_>, volume: &Volume) -> Result<(), Fault> {
@@ -60,7 +61,7 @@ fn write(apply: &mut Apply<'_>, volume: &Volume) -> Result<(), Fault> {
 /// Does everything that a change of a volume has made possible, and stores it.
 fn settle(apply: &mut Apply<'_>, mut volume: Volume) -> Result<(), Fault> {
     if is_stranded(&apply.rows, &volume)? {
-        orders::abandon_all(apply, &mut volume, "its worker has left the cluster")?;
+        orders::abandon_all(apply, &mut volume, frozen::volume::WORKER_LEFT)?;
     }
     copies::adopt_if_stranded(apply, &mut volume)?;
     orders::advance(apply, &mut volume)?;

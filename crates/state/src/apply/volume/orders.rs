@@ -30,7 +30,7 @@ use crate::rows::network::allocation;
 use crate::rows::volume::orders::admit;
 use crate::rows::volume::target::At;
 use crate::rows::volume::{drain, of_owner};
-use crate::wording::{EventDetail, OrderFacts};
+use crate::wording::{EventDetail, OrderFacts, frozen};
 
 /// Queues an order of a client, or of a drain.
 pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Result<OrderVolumeReply, Reject>, Fault> {
@@ -43,13 +43,13 @@ pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Resu
     let name = &request.job;
     let has_moves = apply.has(format::MOVES);
     if order.verb() == Verb::CancelMove && !has_moves {
-        return Ok(invalid("verb", format!("{verb}; a client cannot order that")));
+        return Ok(invalid("verb", frozen::volume::verb_not_for_clients(verb)));
     }
     let is_instance = has_moves && name.contains('/');
     let Some(mut volume) = of_owner(&apply.rows, name)?.filter(|volume| volume.place.is_some() == is_instance) else {
         return Ok(Err(Reject::NotFound(format!(
             "{} {name}",
-            if is_instance { "volume of" } else { "virtual machine" }
+            if is_instance { frozen::noun::VOLUME_OF } else { frozen::noun::VM }
         ))));
     };
     if volume.orders.iter().chain(&volume.finished).any(|known| known.id == id) {
@@ -57,8 +57,8 @@ pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Resu
     }
     let refuse = |why: String| Ok(Err(Reject::Conflict(format!("{name}: {why}"))));
     if order.verb() == Verb::CancelMove {
-        if !cancel_moves(apply, &mut volume, |_| true, "it was cancelled")? {
-            return refuse(format!("no move is under way; its volume is on worker {}", volume.home));
+        if !cancel_moves(apply, &mut volume, |_| true, frozen::volume::CANCELLED)? {
+            return refuse(frozen::volume::no_move(volume.home));
         }
         volume.finished.push(order);
         settle(apply, volume)?;
@@ -66,7 +66,7 @@ pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Resu
     }
     let at = At { rows: &apply.rows, now: ClusterTime(apply.head.cluster_time_ms), has_moves };
     if is_of_drain && !drain::is_next(&at, &volume, id)? {
-        return refuse("it is not the turn of this volume".into());
+        return refuse(frozen::volume::NOT_ITS_TURN.into());
     }
     if let Err(why) = admit(&at, &volume, &mut order)? {
         return refuse(why);
@@ -172,7 +172,7 @@ fn finish(apply: &mut Apply<'_>, volume: &mut Volume, error: String) -> Result<(
         Verb::Suspend if order.id > 0 && is_done => stop_job(apply, volume, true)?,
         // It was the first step of a move.
         Verb::Suspend if order.id == 0 && !is_done => {
-            pop(apply, volume, format!("the VM could not be suspended: {}", order.error), false)?;
+            pop(apply, volume, frozen::volume::not_suspended(&order.error), false)?;
         }
         Verb::Move => {
             sometimes!(is_done, "a volume was moved");
@@ -251,9 +251,9 @@ pub(super) fn check_stalled(apply: &mut Apply<'_>, mut volume: Volume) -> Result
     }
     sometimes!("a move was abandoned");
     let trouble = order.progress.as_ref().map(|progress| &*progress.trouble).filter(|trouble| !trouble.is_empty());
-    let silent = format!("worker {} does not answer", if volume.is_outgoing() { order.to } else { volume.home });
+    let silent = frozen::volume::no_answer(if volume.is_outgoing() { order.to } else { volume.home });
     let why = trouble.unwrap_or(&silent);
-    let error = format!("no progress for {} s: {why}", MOVE_PATIENCE.as_secs());
+    let error = frozen::volume::no_progress(MOVE_PATIENCE.as_secs(), why);
     finish(apply, &mut volume, error)?;
     settle(apply, volume)
 }

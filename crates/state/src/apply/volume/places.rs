@@ -15,7 +15,7 @@ use crate::rows::volume::places::{is_full, of_place};
 use crate::rows::volume::{borrow, find};
 use crate::rows::{self, calendar, job, namespace, service};
 use crate::schema::VOLUME_ROWS;
-use crate::wording::EventDetail;
+use crate::wording::{EventDetail, frozen};
 
 /// The job and the place that a volume of this name was made for.
 fn owner(name: &str) -> Option<(String, u32)> {
@@ -46,14 +46,12 @@ pub(crate) fn ensure(apply: &mut Apply<'_>, job: &str, place: u32) -> Result<boo
 pub(super) fn for_orphan(apply: &Apply<'_>, name: &str) -> Result<Result<Volume, String>, Fault> {
     let is_job = |job: &str| namespace::check_prefix(job).and_then(|name| job::check_name("job", name)).is_ok();
     let Some((job, place)) = owner(name).filter(|(job, _)| is_job(job)) else {
-        return Ok(Err("its name is not that of a service's volume, JOB-PLACE-NUMBER".into()));
+        return Ok(Err(frozen::volume::NOT_OF_SERVICE.into()));
     };
     // Unless its job is stopped, the instance gets another volume as soon as that one is deleted.
-    let stop = if apply.has(format::WORDING) { format!("cairn job stop {job}; ") } else { String::new() };
+    let stop = if apply.has(format::WORDING) { frozen::volume::stop_job_first(&job) } else { String::new() };
     Ok(match of_place(&apply.rows, &job, place)? {
-        Some(other) => {
-            Err(format!("{job}/{place} has the volume {0}; first: {stop}cairn volume delete {0}", other.name))
-        }
+        Some(other) => Err(frozen::volume::place_has_volume(&job, place, &other.name, &stop)),
         None => Ok(Volume { name: name.into(), job, place: Some(place), ..Volume::default() }),
     })
 }
@@ -63,11 +61,11 @@ pub(crate) fn delete(
     request: &DeleteVolume,
 ) -> Result<Result<DeleteVolumeReply, Reject>, Fault> {
     let name = &request.name;
-    let Some(volume) = find(&apply.rows, name)? else { return Ok(Err(Reject::NotFound(format!("volume {name}")))) };
-    let conflict = |why: String| Ok(Err(Reject::Conflict(format!("volume {name}: {why}"))));
+    let Some(volume) = find(&apply.rows, name)? else { return Ok(Err(Reject::NotFound(frozen::noun::volume(name)))) };
+    let conflict = |why: String| Ok(Err(Reject::Conflict(frozen::volume::conflict(name, &why))));
     let job = volume.job.clone();
     let Some(place) = volume.place else {
-        return conflict(format!("it is the disk of the VM {job}; to delete both: cairn vm delete {job}"));
+        return conflict(frozen::volume::is_disk_of_vm(&job));
     };
     let mut users = service::in_place(&apply.rows, &job, place)?;
     users.retain(|task: &Task| {
@@ -75,21 +73,19 @@ pub(crate) fn delete(
     });
     if volume.attempt > 0 && users.iter().any(|task| task.instance.as_ref().is_some_and(|it| it.silent)) {
         let home = volume.home;
-        return conflict(format!(
-            "{job}/{place} may still run on worker {home}; if that is gone for good, first: cairn cluster remove {home}"
-        ));
+        return conflict(frozen::volume::may_still_run(&job, place, home));
     }
     if volume.attempt > 0 {
-        return conflict(format!("{job}/{place} uses it; stop the job or scale it down first, and wait for the end"));
+        return conflict(frozen::volume::used_by_instance(&job, place));
     }
     if let Some(why) = borrow::in_use(&apply.rows, &volume)? {
         return conflict(why);
     }
     if volume.orders.iter().any(|order| order.verb() == Verb::Move) && !request.force {
-        return conflict(format!("it is being moved; wait for that, or: cairn volume move {job}/{place} --cancel"));
+        return conflict(frozen::volume::is_being_moved(&job, place));
     }
     if !users.is_empty() && !request.force {
-        return conflict(format!("{job}/{place} waits to start on it; with --force it starts with an empty one"));
+        return conflict(frozen::volume::instance_waits(&job, place));
     }
     sometimes!("the volume of a service was deleted");
     for task in users {

@@ -16,6 +16,7 @@ use crate::rows::namespace::account::{Delta, Growth};
 use crate::rows::workflow::find;
 use crate::rows::{self, calendar};
 use crate::schema::{EntryKey, RUN_ENTRIES};
+use crate::wording::frozen;
 
 pub(super) type Answer = Result<Result<ChangeRunReply, Reject>, Fault>;
 
@@ -68,8 +69,8 @@ pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Answer {
         if is_same {
             return Ok(Ok(ChangeRunReply { number: run.number, ..ChangeRunReply::default() }));
         }
-        let what = if is_awaited { "exists already" } else { "exists already, with another input" };
-        return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} {what}"))));
+        let what = if is_awaited { frozen::run::EXISTS } else { frozen::run::EXISTS_WITH_OTHER_INPUT };
+        return Ok(Err(Reject::Conflict(frozen::run::conflict(workflow, id, what))));
     }
     if let Err(reject) =
         retention::make_room(apply, workflow, Growth::Run(input.len() as u64))?.and_then(|()| check_live(apply))
@@ -106,7 +107,7 @@ pub(super) fn create(apply: &mut Apply<'_>, new: Run, input: RunEntry) -> Result
 
 pub(super) fn check_live(apply: &Apply<'_>) -> Result<(), Reject> {
     if apply.head.runs_live >= RUNS_LIVE_MAX {
-        return Err(Reject::LimitReached { what: "runs that have not ended".into(), limit: RUNS_LIVE_MAX });
+        return Err(Reject::LimitReached { what: frozen::limit::UNENDED_RUNS.into(), limit: RUNS_LIVE_MAX });
     }
     Ok(())
 }

@@ -39,6 +39,7 @@ use crate::command::{self, is_put_off, refusal};
 use crate::rows::workflow::{find, has_entry, tail};
 use crate::rows::{self, task};
 use crate::schema::{RunKey, TASK_WAITERS, TaskWaiterKey};
+use crate::wording::frozen;
 
 /// What came of a record's effect.
 #[allow(clippy::large_enum_variant)] // there is one at a time, and most are answers
@@ -243,7 +244,7 @@ pub(super) fn change(
         // A deployment has no client of its own to read a key with.
         Some(Command::Txn(txn)) if rows::workflow::object::is_deployed(run) && reads_one_key(&txn) => Command::Txn(txn),
         _ => {
-            let why = "a run changes keys, without asking for values, and starts tasks and runs".into();
+            let why = frozen::run::CHANGE_UNSUPPORTED.into();
             return Ok(refusal(&Reject::Invalid { field: "change".into(), why }));
         }
     };
@@ -295,7 +296,7 @@ fn start_child(
     }
     if run.children.len() >= RUN_CHILDREN_MAX {
         return Ok(Err(Reject::LimitReached {
-            what: "runs that a run waits for".into(),
+            what: frozen::limit::AWAITED_RUNS.into(),
             limit: RUN_CHILDREN_MAX as u64,
         }));
     }
@@ -355,11 +356,11 @@ pub(super) fn start_task(
 ) -> Result<Result<Outcome, Reject>, Fault> {
     if count_pending(run, Kind::Task) >= RUN_CHILDREN_MAX {
         return Ok(Err(Reject::LimitReached {
-            what: "tasks that a run waits for".into(),
+            what: frozen::limit::AWAITED_TASKS.into(),
             limit: RUN_CHILDREN_MAX as u64,
         }));
     }
-    let no_task = || Reject::Invalid { field: "task".into(), why: "the command submits none".into() };
+    let no_task = || Reject::Invalid { field: "task".into(), why: frozen::run::SUBMITS_NO_TASK.into() };
     if !v1::Command::decode(command.clone()).is_ok_and(|it| matches!(it.kind, Some(Command::SubmitWith(_)))) {
         return Ok(Err(no_task()));
     }
@@ -369,7 +370,7 @@ pub(super) fn start_task(
     };
     // With `once`, it may be an earlier task.
     Ok(match task::find(&apply.rows, TaskId(submitted.id))? {
-        None => Err(Reject::NotFound(format!("task {}", submitted.id))),
+        None => Err(Reject::NotFound(frozen::noun::task(submitted.id))),
         Some(task) if task::is_ended(&task) => Ok(Outcome::Answer(entry(record, Kind::Task, &result_of(&task), ""))),
         Some(task) => Ok(Outcome::Task(TaskId(task.id))),
     })
@@ -419,7 +420,7 @@ pub(super) fn catch_up_on_tasks(apply: &mut Apply<'_>, run: &mut Run) -> Result<
             Some(task) if task::is_ended(&task) => answer_task(apply, run, call, &task)?,
             Some(_) => {}
             None => {
-                let error = Reject::NotFound(format!("task {id}")).to_string();
+                let error = Reject::NotFound(frozen::noun::task(id)).to_string();
                 append(apply, run, RunEntry { kind: Kind::Task.into(), call, error, ..RunEntry::default() })?;
             }
         }

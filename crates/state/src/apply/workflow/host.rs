@@ -18,6 +18,7 @@ use crate::rows::workflow::served_by;
 use crate::rows::{self, calendar};
 use crate::schema::{RUN_HOSTS, RUNS_HOSTED, SERVED_VERSIONS, SERVING_HOSTS, ServedKey, WorkflowVersion};
 use crate::storage::OwnedRow;
+use crate::wording::frozen;
 
 /// The version that a new run gets: the newest that a live host serves, or else the newest that any ever served.
 pub(super) fn newest(apply: &Apply<'_>, workflow: &str) -> Result<Option<u32>, Fault> {
@@ -104,11 +105,9 @@ pub(crate) fn keep_host(
 ) -> Result<Result<KeepHostReply, Reject>, Fault> {
     let protocol = if is_durable(apply) { keep.protocol.min(PROTOCOL) } else { 0 };
     let reply = KeepHostReply { lease_ms: HOST_LEASE.as_millis() as u64, protocol };
-    let name = format!("host {:016x}", keep.id);
+    let name = frozen::noun::host(keep.id);
     match find(&apply.rows, keep.id)? {
-        Some(host) if host.user != user || host.gone => {
-            Ok(Err(Reject::Conflict(format!("{name} has lost its lease; draw another number"))))
-        }
+        Some(host) if host.user != user || host.gone => Ok(Err(Reject::Conflict(frozen::run::host_lost_lease(&name)))),
         Some(host) if keep.leaves => leave(apply, host, false).map(|_| Ok(reply)),
         Some(host) => {
             Ok(renew(apply, RunHost { has_large_limits: keep.has_large_limits, ..host }, protocol)?.map(|()| reply))
@@ -155,14 +154,14 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
         return Ok(Err(reject));
     }
     if RUN_HOSTS.all().count(&apply.rows, RUN_HOSTS_MAX)? >= RUN_HOSTS_MAX {
-        return Ok(Err(Reject::LimitReached { what: "hosts of workflows".into(), limit: RUN_HOSTS_MAX as u64 }));
+        return Ok(Err(Reject::LimitReached { what: frozen::limit::HOSTS.into(), limit: RUN_HOSTS_MAX as u64 }));
     }
     let mut new = 0;
     for Served { workflow, version } in &serves {
         new += u64::from(served_row(&apply.rows, WorkflowVersion::of_any_host(workflow, *version))?.is_none());
     }
     if apply.head.workflows + new > WORKFLOWS_MAX {
-        return Ok(Err(Reject::LimitReached { what: "versions of workflows".into(), limit: WORKFLOWS_MAX }));
+        return Ok(Err(Reject::LimitReached { what: frozen::limit::WORKFLOW_VERSIONS.into(), limit: WORKFLOWS_MAX }));
     }
     let is_counted = member == 0 && apply.has(format::CONTAINMENT);
     let namespace = if is_counted { namespace::of_host(apply, user)? } else { String::new() };
@@ -228,11 +227,11 @@ fn check_share(rows: &impl Read, namespace: &str, new_versions: u64) -> Result<R
         })?;
         Ok(count)
     };
-    let hosts = store::check_share(rows, namespace, ("hosts of workflows", RUN_HOSTS_MAX as u64), 1, hosts)?;
+    let hosts = store::check_share(rows, namespace, (frozen::limit::HOSTS, RUN_HOSTS_MAX as u64), 1, hosts)?;
     Ok(hosts.and(store::check_share(
         rows,
         namespace,
-        ("versions of workflows", WORKFLOWS_MAX),
+        (frozen::limit::WORKFLOW_VERSIONS, WORKFLOWS_MAX),
         new_versions,
         versions,
     )?))

@@ -10,6 +10,7 @@ use super::{host, object, quarantine};
 use crate::apply::Apply;
 use crate::rows;
 use crate::schema::RunKey;
+use crate::wording::frozen;
 
 /// Whether the run has changed, or the end of a sentence that says why it cannot.
 type Changed = Result<Result<bool, String>, Fault>;
@@ -26,7 +27,7 @@ pub(super) fn change(
     put(apply, &mut run)?;
     Ok(match changed {
         Ok(is_changed) => Ok(ChangeRunReply { number: run.number, started: false, is_repeat: !is_changed }),
-        Err(why) => Err(Reject::Conflict(format!("run {workflow}/{id} {why}"))),
+        Err(why) => Err(Reject::Conflict(frozen::run::conflict(workflow, id, &why))),
     })
 }
 
@@ -52,12 +53,12 @@ pub(super) fn take_effect(apply: &mut Apply<'_>, run: &mut Run) {
         host::fence(apply, run);
     }
     run.set_state(RunState::Stuck);
-    let last = if run.trouble.is_empty() { "" } else { "; the last error: " };
-    run.trouble = run::short(&format!("paused by an operator{last}{}", run.trouble));
+    let last = if run.trouble.is_empty() { "" } else { frozen::run::LAST_ERROR };
+    run.trouble = run::short(&frozen::run::paused(last, &run.trouble));
 }
 
 pub(super) fn retry(apply: &mut Apply<'_>, run: &mut Run) -> Changed {
-    Ok(if go_on(apply, run)? { Ok(true) } else { Err("is not stuck".into()) })
+    Ok(if go_on(apply, run)? { Ok(true) } else { Err(frozen::run::NOT_STUCK.into()) })
 }
 
 pub(super) fn resume(apply: &mut Apply<'_>, run: &mut Run, deployment: Option<u32>) -> Changed {
@@ -73,9 +74,9 @@ pub(super) fn resume(apply: &mut Apply<'_>, run: &mut Run, deployment: Option<u3
 
 fn why_inactive(run: &Run) -> Option<String> {
     if is_ended(run) {
-        Some("has ended".into())
+        Some(frozen::run::HAS_ENDED.into())
     } else {
-        (!rows::workflow::object::is_admitted(run)).then(|| "has not begun: it waits for its time or its object".into())
+        (!rows::workflow::object::is_admitted(run)).then(|| frozen::run::NOT_BEGUN.into())
     }
 }
 

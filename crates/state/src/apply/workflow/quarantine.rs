@@ -19,6 +19,7 @@ use super::{host, object, settings};
 use crate::apply::Apply;
 use crate::schema::{RUNS, RUNS_HOSTED, RunKey, STUCK_RUNS, SUSPECT_RUNS, SuspectKey};
 use crate::storage::OwnedRow;
+use crate::wording::frozen;
 
 const STRIKES_MAX: u32 = 2;
 
@@ -96,7 +97,7 @@ pub(super) fn count_loss(apply: &Apply<'_>, run: &mut Run, host: &RunHost, is_lo
     if is_guilty {
         run.set_state(RunState::Stuck);
         let losses = if host.protocol == 0 { RUN_LOSSES_MAX } else { run.losses };
-        run.trouble = format!("{losses} hosts were lost while they ran it, the last {}", host.label);
+        run.trouble = frozen::run::quarantined(losses, &host.label);
         run.lost_host = if host.protocol == 0 { 0 } else { host.id };
     }
     is_guilty

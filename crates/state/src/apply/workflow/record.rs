@@ -25,6 +25,7 @@ use crate::apply::Apply;
 use crate::rows::workflow::{self, tail};
 use crate::rows::{self, calendar, damage};
 use crate::schema::{EntryKey, RUN_ENTRIES, RUN_TIMERS, RUNS, RunKey, TimerKey};
+use crate::wording::frozen;
 
 pub(crate) fn record(
     apply: &mut Apply<'_>,
@@ -34,7 +35,7 @@ pub(crate) fn record(
     let Some(host) =
         rows::workflow::host::find(&apply.rows, request.host)?.filter(|host| !host.gone && host.user == user)
     else {
-        return Ok(Err(Reject::NotFound(format!("host {:016x}", request.host))));
+        return Ok(Err(Reject::NotFound(frozen::noun::host(request.host))));
     };
     let mut names = request.records.iter().filter_map(|record| record.run.as_ref());
     if is_durable(apply)
@@ -53,7 +54,7 @@ pub(crate) fn record(
             None => reply.fenced.push(record.fence),
             Some(run) if let Some(reject) = refusal(apply, &run, &host)? => {
                 let mut run = take(apply, &key)?.unwrap_or(run);
-                be_stuck(&mut run, &format!("{reject}; then retry the run"));
+                be_stuck(&mut run, &frozen::run::then_retry(&reject));
                 put(apply, &mut run)?;
                 reply.fenced.push(record.fence);
             }
@@ -102,7 +103,7 @@ pub(crate) fn record(
 /// Why a run cannot go on without an operator.
 fn refusal(apply: &Apply<'_>, run: &Run, host: &RunHost) -> Result<Option<String>, Fault> {
     if run.has_large_values && !host.has_large_limits {
-        return Ok(Some(format!("it has values of over 1 MiB; upgrade its host {} to 0.4", host.label)));
+        return Ok(Some(frozen::run::host_too_old(&host.label)));
     }
     let subject = Subject::from(run);
     Ok(damage::find(&apply.head, &apply.rows, &subject)?.map(|why| damage::reject(&subject, &why).to_string()))
@@ -157,7 +158,7 @@ fn apply_record(
         Said::Change(_) | Said::Child(_) | Said::Task(_) | Said::Operation(_) => {
             effect::conclude(apply, run, record, outcome)?
         }
-        Said::Progress(_) => be_stuck(run, "its host has sent an invoker's record"),
+        Said::Progress(_) => be_stuck(run, frozen::run::RECORD_OF_INVOKER),
         // The result is already in the journal; the workflow host had not seen it yet.
         Said::Sleep(_) if effect::is_answered(apply, run, record)? => {}
         Said::Sleep(sleep) => start_timer(apply, run, record.call, sleep.span_ms, host)?,
@@ -199,7 +200,7 @@ fn apply_record(
         && !rows::workflow::object::is_deployed(run)
         && let Some(why) = fullness(apply, run)
     {
-        let why = format!("its journal has {why}: have its code use run.restart(input)");
+        let why = frozen::run::journal_full(&why);
         if run.has_large_limits && run.invocation.is_some() {
             return object::fail_at_limit(apply, run, &why);
         }
@@ -227,7 +228,7 @@ fn abandon(apply: &mut Apply<'_>, run: &mut Run, call: u64) -> Result<(), Fault>
     }
     if callee.is_some() {
         // After a reset the handler may await it again, which must not make a second call.
-        let error = "the handler had stopped waiting for this call".into();
+        let error = frozen::run::CALL_ABANDONED.into();
         append(apply, run, RunEntry { kind: pending.kind, call, name: pending.name, error, ..RunEntry::default() })?;
     }
     Ok(())
@@ -243,7 +244,7 @@ pub(super) fn fullness(apply: &Apply<'_>, run: &Run) -> Option<String> {
         (most.entries, most.bytes)
     };
     (run.entries >= entries || run.bytes >= bytes)
-        .then(|| format!("{} entries and {} bytes, at most {entries} and {bytes}", run.entries, run.bytes))
+        .then(|| frozen::run::journal_size(run.entries, run.bytes, entries, bytes))
 }
 
 pub(super) fn be_stuck(run: &mut Run, why: &str) {
@@ -300,7 +301,7 @@ fn start_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64, ho
         return Ok(());
     }
     if run.timers.len() >= RUN_TIMERS_MAX {
-        let why = format!("it has {} sleeps that are not over; at most {RUN_TIMERS_MAX}", run.timers.len());
+        let why = frozen::run::too_many_sleeps(run.timers.len(), RUN_TIMERS_MAX);
         if host.protocol > 0 {
             effect::defer(run, &why)
         } else {

@@ -15,11 +15,12 @@ use crate::apply::{Apply, task};
 use crate::rows::namespace::account::{self, Growth};
 use crate::rows::workflow::{find, tail};
 use crate::schema::RunKey;
+use crate::wording::frozen;
 
 pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetRun) -> Answer {
     let Some(mut run) = find(&apply.rows, workflow, id)? else { return Ok(Err(missing(workflow, id))) };
     if run.invocation.is_some() {
-        return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} is a call of a handler, and cannot be reset"))));
+        return Ok(Err(Reject::Conflict(frozen::run::reset_of_call(workflow, id))));
     }
     let entries = tail(&apply.rows, &run, 0)?;
     let dropped = overflow::tasks(&apply.rows, &run)?;
@@ -74,27 +75,22 @@ pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetR
 
 /// The number of the call that the operator means.
 fn resolve(run: &Run, entries: &[RunEntry], to: &ResetRun) -> Result<u64, Reject> {
-    let name = format!("run {}/{}", run.workflow, run.id);
+    let name = frozen::noun::run(&run.workflow, &run.id);
     let recorded = entries.iter().filter(|entry| entry.call > 0).map(|entry| (entry.call, entry.name.clone()));
     let known: BTreeSet<_> = recorded.chain(pending_calls(run).map(|it| (it.call, it.name))).collect();
     // The call after the last may be executing, or may have ended the run without an entry.
     let next = known.last().map_or(0, |(call, _)| *call) + 1;
     if to.name.is_empty() {
-        let beyond = || Reject::Conflict(format!("{name} has not come to call {}; at most {next}", to.call));
+        let beyond = || Reject::Conflict(frozen::run::call_not_reached(&name, to.call, next));
         return if to.call <= next { Ok(to.call) } else { Err(beyond()) };
     }
     let calls: Vec<u64> = known.iter().filter(|(_, name)| *name == to.name).map(|(call, _)| *call).collect();
     match calls[..] {
-        [] => Err(Reject::Conflict(format!(
-            "{name} has recorded no step {:?}; its history has the names, and the next call has number {next}",
-            to.name
-        ))),
+        [] => Err(Reject::Conflict(frozen::run::no_such_step(&name, &to.name, next))),
         [call] => Ok(call),
-        [first, .., last] => Err(Reject::Conflict(format!(
-            "{name} has {} calls {:?}, from number {first} to {last}; name one by its number",
-            calls.len(),
-            to.name
-        ))),
+        [first, .., last] => {
+            Err(Reject::Conflict(frozen::run::step_ambiguous(&name, calls.len(), &to.name, first, last)))
+        }
     }
 }
 

@@ -17,6 +17,7 @@ use crate::rows::workflow::retention::{ENDS, end_key, end_slot, is_crowded, is_o
 use crate::rows::workflow::{self, settings};
 use crate::rows::{self, calendar};
 use crate::schema::{CHARGED_RUNS, ChargedKey, RUN_ENDS, RUNS, RunKey, RunsByTime};
+use crate::wording::frozen;
 
 /// Counts a run as ended, and schedules its deletion.
 pub(super) fn keep(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
@@ -59,7 +60,7 @@ pub(super) fn make_room(apply: &mut Apply<'_>, workflow: &str, growth: Growth) -
     if is_durable(apply) && apply.head.runs_bytes >= RUNS_BYTES_MAX {
         forget(apply, TURN_RUNS_MAX)?;
     }
-    let full = || Reject::LimitReached { what: "the journals of all runs, in bytes,".into(), limit: RUNS_BYTES_MAX };
+    let full = || Reject::LimitReached { what: frozen::limit::ALL_JOURNALS.into(), limit: RUNS_BYTES_MAX };
     if apply.head.runs_bytes >= RUNS_BYTES_MAX {
         return Ok(Err(full()));
     }
@@ -88,7 +89,7 @@ fn evict(apply: &mut Apply<'_>, namespace: &str) -> Result<Result<(), Reject>, F
         }
     }
     Ok(if used.ended_bytes > max {
-        Err(store::exceeded(namespace, "bytes of just ended runs", "stored", used.ended_bytes, max))
+        Err(store::exceeded(namespace, frozen::limit::ENDED_BYTES, "stored", used.ended_bytes, max))
     } else {
         Ok(())
     })
@@ -136,7 +137,7 @@ pub(super) fn delete(apply: &mut Apply<'_>, workflow: &str, id: &str) -> Result<
     match workflow::find(&apply.rows, workflow, id)? {
         None => return Ok(Err(missing(workflow, id))),
         Some(run) if !is_ended(&run) => {
-            return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} has not ended; cancel it first"))));
+            return Ok(Err(Reject::Conflict(frozen::run::not_ended(workflow, id))));
         }
         Some(_) => {}
     }

@@ -18,6 +18,7 @@ use crate::rows::workflow::{index, object};
 use crate::rows::{calendar, task};
 use crate::schema::{EntryKey, RUN_ENTRIES, RUN_TIMERS, RUNS, RunKey, TimerKey};
 use crate::storage::{Encoded, Key, OwnedRow, Slot};
+use crate::wording::frozen;
 
 pub(super) fn is_durable(apply: &Apply<'_>) -> bool {
     apply.has(format::DURABLE_RUNS)
@@ -33,7 +34,7 @@ pub(super) fn value_max(apply: &Apply<'_>) -> usize {
 }
 
 pub(super) fn missing(workflow: &str, id: &str) -> Reject {
-    Reject::NotFound(format!("run {workflow}/{id}"))
+    Reject::NotFound(frozen::noun::run(workflow, id))
 }
 
 /// Truncates a text to `RUN_ERROR_BYTES_MAX`.
@@ -67,7 +68,7 @@ pub(super) fn take_listed<K: Key>(apply: &mut Apply<'_>, listing: &OwnedRow<K, R
 fn drop_listing(apply: &mut Apply<'_>, slot: &Slot<RunKey>, key: &RunKey) -> Result<(), Fault> {
     let table = slot.table;
     let subject = Subject::Run(key.workflow().into(), key.id().into());
-    apply.found.report(subject, format!("the table {:?} lists it wrongly", table.name()));
+    apply.found.report(subject, frozen::damage::listed_wrongly(table.name()));
     // Released members stop at such a row of these tables, and keep one of the others.
     if apply.has(format::CONTAINMENT) || matches!(table, Table::RunEnds | Table::CallEnds | Table::Objects) {
         slot.remove(&mut apply.rows)?;
@@ -138,7 +139,7 @@ pub(super) fn append_result(apply: &mut Apply<'_>, run: &mut Run, mut entry: Run
     let bytes = entry.value.len() + entry.error.len();
     if run.bytes >= ceiling && bytes > 0 && apply.has(format::CONTAINMENT) {
         entry.value.clear();
-        entry.error = format!("a result of {bytes} bytes was dropped: the journal has over {ceiling} bytes");
+        entry.error = frozen::run::result_dropped(bytes, ceiling);
     }
     append(apply, run, entry)
 }

@@ -16,7 +16,7 @@ use crate::apply::{Apply, event};
 use crate::rows::workflow::settings::{admissible, find, holds_no_place, room};
 use crate::rows::workflow::{index, is_reported_failure, object};
 use crate::schema::{QUEUED_RUNS, RUNS, RunKey, STUCK_RUNS, WORKFLOWS};
-use crate::wording::EventDetail;
+use crate::wording::{EventDetail, frozen};
 
 pub(super) fn write(apply: &mut Apply<'_>, row: &WorkflowRow) -> Result<(), Fault> {
     WORKFLOWS.put(&mut apply.rows, &row.name, row)
@@ -48,7 +48,7 @@ pub(crate) fn configure(
 }
 
 pub(super) fn never_served(workflow: &str) -> Reject {
-    Reject::NotFound(format!("workflow {workflow} (no host has ever served it)"))
+    Reject::NotFound(frozen::noun::unserved_workflow(workflow))
 }
 
 /// Adds `delta` to the count of stuck runs, if this is one.

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
-use cairn_model::error_text::NO_MORE_SIGNALS;
 use cairn_model::limits::RUN_SIGNAL_KEYS_MAX;
 use cairn_model::proto::v1::{ChangeRunReply, Run, RunEntry, SignalRun, run_entry};
 use cairn_model::rules::workflow::{Bounds, is_ended};
@@ -15,6 +14,7 @@ use crate::apply::Apply;
 use crate::rows::namespace::account::Growth;
 use crate::rows::workflow::find;
 use crate::schema::{EntryKey, RunKey, SIGNAL_KEYS, SIGNAL_ORDER, SignalKey};
+use crate::wording::frozen;
 
 /// Appends a signal to the journal of the run that `new` names, or that it becomes.
 pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Answer {
@@ -27,7 +27,7 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
         && let Some(earlier) = SIGNAL_KEYS.get(&apply.rows, SignalKey { run: run.number, hash: hashes.key })?
     {
         sometimes!("a signal came again with its idempotency key");
-        let reused = format!("run {workflow}/{id} has another signal with the key {:?}", signal.idempotency_key);
+        let reused = frozen::run::signal_key_reused(&workflow, &id, &signal.idempotency_key);
         let repeat = ChangeRunReply { number: run.number, started: false, is_repeat: true };
         return Ok(if earlier == hashes.signal { Ok(repeat) } else { Err(Reject::Conflict(reused)) });
     }
@@ -45,7 +45,7 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
     }
     let Some(run) = find(&apply.rows, &workflow, &id)? else { return Ok(Err(missing(&workflow, &id))) };
     if is_ended(&run) {
-        return Ok(Err(Reject::Conflict(format!("run {workflow}/{id} has ended"))));
+        return Ok(Err(Reject::Conflict(frozen::run::ended(&workflow, &id))));
     }
     if let Err(reject) = check_room(apply, &run, signal.value.len()) {
         return Ok(Err(reject));
@@ -68,8 +68,8 @@ pub(super) fn check_room(apply: &Apply<'_>, run: &Run, bytes: usize) -> Result<(
     let most = Bounds::of(run, apply.head.format);
     let tenths = if run.invocation.is_some() && most == Bounds::LARGE { 11 } else { 9 };
     if run.entries >= most.entries / 10 * tenths || run.bytes + bytes as u64 > most.bytes / 10 * tenths {
-        let what = format!("the journal of {}/{} is nearly full: {} entries", run.workflow, run.id, run.entries);
-        return Err(Reject::Conflict(format!("{what}, {} bytes; {NO_MORE_SIGNALS}", run.bytes)));
+        let what = frozen::run::journal_nearly_full(&run.workflow, &run.id, run.entries);
+        return Err(Reject::Conflict(frozen::run::no_more_signals(&what, run.bytes)));
     }
     Ok(())
 }

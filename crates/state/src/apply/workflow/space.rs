@@ -12,6 +12,7 @@ use super::run::{began_ms, clear_timers, set_timer, since};
 use super::{quarantine, record};
 use crate::apply::Apply;
 use crate::rows::namespace::account::{self, Growth};
+use crate::wording::frozen;
 
 /// The pause between two checks is a quarter of the wait so far, within these bounds.
 const RECHECK_MIN_MS: u64 = 5_000;
@@ -39,7 +40,7 @@ fn check(apply: &Apply<'_>, run: &Run, more: u64) -> Result<Result<(), Reject>, 
 
 /// Stops a run until `bytes` fit.
 pub(super) fn wait(apply: &mut Apply<'_>, run: &mut Run, bytes: u64, reject: &Reject) -> Result<(), Fault> {
-    record::be_stuck(run, &format!("{reject}; it goes on when you free some or raise that"));
+    record::be_stuck(run, &frozen::run::waits_for_space(reject));
     run.lacking_bytes = bytes;
     run.waits_since_ms = began_ms(apply);
     set_timer(apply, run, OWN_TIMER, RECHECK_MIN_MS)

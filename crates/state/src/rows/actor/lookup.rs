@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{find_node, get, nodes, own_node};
 use crate::rows::kv::Store;
 use crate::rows::view::View;
+use crate::wording::frozen;
 
 /// Finds an actor's node, or picks one for an inactive virtual actor; `node` is empty if there is none.
 pub fn locate(
@@ -102,7 +103,7 @@ pub fn ticket(head: &Head, rows: &View, asked: &GetActorTicket, rights: Rights<'
     let store = Store::of(head, rows);
     // A restored state has no key to sign with, and the nodes that it lists must register again.
     let target = if head.credential_key.is_empty() { None } else { find_node(&store, &asked.target)? };
-    let target = target.ok_or_else(|| Reject::NotFound(format!("the actor node {}", asked.target)))?;
+    let target = target.ok_or_else(|| Reject::NotFound(frozen::noun::actor_node(&asked.target)))?;
     let caller = own_node(&store, &asked.node, &asked.secret)?;
     Ok(issue(head, &target, caller.name, caller.incarnation))
 }

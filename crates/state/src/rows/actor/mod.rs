@@ -21,6 +21,7 @@ use cairn_model::table::Read;
 
 pub use self::lookup::{loads, locate, member_ticket, ticket, ticket_key};
 use crate::rows::kv::Store;
+use crate::wording::frozen;
 
 pub(crate) fn proof(secret: &[u8]) -> String {
     ring::digest::digest(&ring::digest::SHA256, secret).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
@@ -44,5 +45,5 @@ pub fn nodes(store: &Store<'_, impl Read>) -> Result<Vec<NodeEntry>, NoAnswer> {
 /// The node that has this secret.
 pub(crate) fn own_node(store: &Store<'_, impl Read>, name: &str, secret: &[u8]) -> Result<NodeEntry, NoAnswer> {
     let found = find_node(store, name)?.filter(|node| node.record.proof == proof(secret));
-    Ok(found.ok_or_else(|| Reject::NotFound(format!("this incarnation of the actor node {name}")))?)
+    Ok(found.ok_or_else(|| Reject::NotFound(frozen::noun::actor_incarnation(name)))?)
 }

@@ -12,6 +12,7 @@ use cairn_model::rules::actor::check_name;
 use cairn_model::rules::kv::NoAnswer;
 
 use super::find;
+use crate::wording::frozen;
 
 /// What the embedding program has registered.
 #[derive(Default)]
@@ -77,12 +78,11 @@ impl Registry {
         request: &ExecutorRequest,
     ) -> Result<(&dyn Untyped, ExecutorRow), NoAnswer> {
         let ExecutorRequest { name, version, .. } = request;
-        let row = find(head, name).ok_or_else(|| refusal(name, "not enabled; register it on every member"))?;
+        let row = find(head, name).ok_or_else(|| refusal(name, frozen::store::EXECUTOR_NOT_ENABLED))?;
         let found = self.0.iter().find(|it| it.name == name && it.version == row.version);
         let found = found.ok_or_else(|| Fault::new(missing(row, &self.versions())))?;
         if !found.serves(*version) {
-            let why =
-                format!("the cluster runs version {}, which does not serve callers of version {version}", row.version);
+            let why = frozen::store::executor_version_differs(row.version, version);
             return Err(refusal(name, why).into());
         }
         Ok((&*found.code, row.clone()))

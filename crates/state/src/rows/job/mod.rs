@@ -23,6 +23,7 @@ use crate::rows::service::{self, preparation};
 use crate::rows::workflow::object::jobs;
 use crate::rows::{namespace, publish, task, template, vm, volume};
 use crate::schema::{JOB_RUNS, JOB_VERSIONS, JOBS, JobKey};
+use crate::wording::frozen;
 
 /// A job, if it exists.
 ///
@@ -169,7 +170,7 @@ pub fn check_change(head: &v1::Head, rows: &impl Read, spec: &JobSpec) -> Result
 /// The one check that is cheap enough for every command and every pass of a controller.
 pub(crate) fn lost_version(rows: &impl Read, job: &Job) -> Result<Option<String>, Fault> {
     let is_lost = !JOB_VERSIONS.contains(rows, JobKey { job: &job.name, number: job.version })?;
-    Ok(is_lost.then(|| format!("its version {} is lost", job.version)))
+    Ok(is_lost.then(|| frozen::damage::version_lost(job.version)))
 }
 
 /// The nearest thing to a lost specification, by which addresses can still be withdrawn.

@@ -17,6 +17,7 @@ use crate::rows::task;
 use crate::rows::workflow::{self, object};
 use crate::schema::{Accounts, INPUTS, NAMESPACE_ACCOUNTS, RUNS, WORKFLOW_ACCOUNTS, WORKFLOWS};
 use crate::storage::{Proto, Slot};
+use crate::wording::frozen;
 
 /// A change of the sums.
 #[derive(Clone, Copy, Default)]
@@ -115,7 +116,7 @@ pub(crate) fn check(rows: &impl Read, name: &str, growth: Growth) -> Result<Resu
     if let (Growth::Run(_), Some(max)) = (growth, quota.runs)
         && used.runs >= max
     {
-        return Ok(Err(exceeded(&namespace, "live runs", "runs", used.runs + 1, max)));
+        return Ok(Err(exceeded(&namespace, frozen::limit::LIVE_RUNS, "runs", used.runs + 1, max)));
     }
     let Some(max) = quota.stored_bytes else { return Ok(Ok(())) };
     let (more, bound) = match growth {
@@ -129,11 +130,8 @@ pub(crate) fn check(rows: &impl Read, name: &str, growth: Growth) -> Result<Resu
     if wanted <= bound {
         return Ok(Ok(()));
     }
-    let what = if bound < max {
-        format!("stored bytes for new work, nine tenths of the quota of {max},")
-    } else {
-        "stored bytes".into()
-    };
+    let what =
+        if bound < max { frozen::limit::stored_bytes_for_new_work(max) } else { frozen::limit::STORED_BYTES.into() };
     Ok(Err(exceeded(&namespace, &what, "stored", wanted, bound.min(max))))
 }
 

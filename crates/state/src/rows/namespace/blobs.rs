@@ -15,6 +15,7 @@ use cairn_model::time::ClusterTime;
 use super::store::{deployed_by, exceeded, jobs_of, quota_of};
 use crate::rows::{job, task, volume};
 use crate::schema::{BLOB_RESERVATIONS, PACKAGED};
+use crate::wording::frozen;
 
 /// Sizes by hash.
 type Sizes = BTreeMap<String, u64>;
@@ -110,7 +111,7 @@ pub(crate) fn check(
         insert(&mut sizes, &file.hash, file.bytes);
     }
     Ok(if sum(&sizes) > max.max(before) {
-        Err(exceeded(namespace, "bytes of blobs", "blobs", sum(&sizes), max))
+        Err(exceeded(namespace, frozen::limit::BLOB_BYTES, "blobs", sum(&sizes), max))
     } else {
         Ok(())
     })

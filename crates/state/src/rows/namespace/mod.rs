@@ -29,6 +29,7 @@ use cairn_model::table::Read;
 
 use crate::rows::auth::Auth;
 use crate::schema::NAMESPACE_ROWS;
+use crate::wording::frozen;
 
 /// The namespace that a volume was created in.
 pub fn of_volume(name: &str) -> &str {
@@ -43,7 +44,7 @@ pub fn find(rows: &impl Read, name: &str) -> Result<Option<Namespace>, Fault> {
 
 /// The `Reject::NotFound` for a namespace that does not exist.
 pub fn not_found(name: &str) -> Reject {
-    Reject::NotFound(format!("namespace {name}"))
+    Reject::NotFound(frozen::noun::namespace(name))
 }
 
 /// All namespaces, `default` first.

@@ -14,6 +14,7 @@ use cairn_model::table::Read;
 use super::{blobs, not_found, quota, store};
 use crate::rows::auth::Auth;
 use crate::rows::{calendar, job, publish, task, vm, volume, workflow};
+use crate::wording::frozen;
 
 /// A caller, and the state that it deploys into.
 pub struct Deployer<'a, R> {
@@ -114,7 +115,7 @@ impl<R: Read> Deployer<'_, R> {
         self.options(&namespace, &spec, &options.cloned().unwrap_or_default())?;
         // The byte separates the namespace in the table of these keys.
         if once.contains('\0') && self.rights.all().is_err() {
-            invalid("once", "a key with a zero byte".into())?;
+            invalid("once", frozen::access::ZERO_BYTE.into())?;
         }
         if task::is_repeat(self.rows, &spec.name, once, calendar::now(self.head).unwrap_or_default())? {
             return Ok(());
@@ -131,7 +132,7 @@ impl<R: Read> Deployer<'_, R> {
             match &step.workflow {
                 Some(started) => {
                     let (start, end) = workflow::paths(&started.name);
-                    let why = |_| invalid("workflow", format!("{:?}; you may not start its runs", started.name));
+                    let why = |_| invalid("workflow", frozen::access::may_not_start(&started.name));
                     self.rights.write(&start, &end).or_else(why)?;
                 }
                 None => {
@@ -143,11 +144,11 @@ impl<R: Read> Deployer<'_, R> {
         }
         // A router's rule can claim any host name.
         if let Some(prefix) = publish::router_prefix(spec) {
-            let why = |_| invalid("publish", format!("\"traefik\" needs permission to write the keys {prefix}*"));
+            let why = |_| invalid("publish", frozen::access::may_not_route(&prefix));
             self.rights.write(prefix.as_bytes(), &prefix_end(prefix.as_bytes())).or_else(why)?;
         }
         if publish::has_dns(spec) && spec.name != DEFAULT && super::find(self.rows, &spec.name)?.is_some() {
-            invalid("publish", format!("\"dns\"; the namespace {} has that domain", spec.name))?;
+            invalid("publish", frozen::access::domain_of_namespace(&spec.name))?;
         }
         let before = job::find(self.rows, &spec.name)?;
         let adopted = vm::of(spec).map(|guest| &guest.volume).filter(|volume| !volume.is_empty());
@@ -155,7 +156,7 @@ impl<R: Read> Deployer<'_, R> {
             && super::of_volume(volume) != namespace.name
             && self.rights.all().is_err()
         {
-            invalid("vm.volume", format!("{volume:?} is not of the namespace {}", namespace.name))?;
+            invalid("vm.volume", frozen::access::foreign_volume(volume, &namespace.name))?;
         }
         store::check_job(self.rows, &namespace.name, before.as_ref(), spec)??;
         // A VM goes on naming its image, which does not count once the disk exists.
@@ -174,17 +175,15 @@ impl<R: Read> Deployer<'_, R> {
     fn options(&self, namespace: &Namespace, task: &TaskSpec, options: &TaskOptions) -> Result<(), Reject> {
         let role = &options.role;
         if !role.is_empty() && !self.rights.holds(role) {
-            return invalid("role", format!("{role:?}; you do not hold this role"));
+            return invalid("role", frozen::access::role_not_held(role));
         }
         if !role.is_empty() && !self.auth.has_role(role) {
-            return Err(Reject::NotFound(format!("role {role:?}")));
+            return Err(Reject::NotFound(frozen::noun::role(role)));
         }
         let secrets = options.secrets.iter().map(|secret| ("env", &secret.key));
         let inputs = options.templates.iter().flat_map(|it| it.keys.iter().chain(&it.optional_keys));
         for (field, key) in secrets.chain(inputs.map(|key| ("template", key))) {
-            self.rights
-                .read(key.as_bytes(), b"")
-                .or_else(|_| invalid(field, format!("you may not read the key {key}")))?;
+            self.rights.read(key.as_bytes(), b"").or_else(|_| invalid(field, frozen::access::may_not_read_key(key)))?;
         }
         for service in options.templates.iter().flat_map(|template| &template.services) {
             let service = namespace::qualify(&namespace.name, service);
@@ -192,19 +191,19 @@ impl<R: Read> Deployer<'_, R> {
             self.rights
                 .in_namespace(Some(namespace::of(&service)), NamespacePermission::View)
                 .or_else(|_| self.rights.read(prefix.as_bytes(), &prefix_end(prefix.as_bytes())))
-                .or_else(|_| invalid("template", format!("you may not read the addresses of {service}: {prefix}*")))?;
+                .or_else(|_| invalid("template", frozen::access::may_not_read_addresses(&service, &prefix)))?;
         }
         // Where a task goes, or whether it waits, tells where the other job runs.
         for rule in options.scheduling.iter().flat_map(|it| &it.affinities) {
             let job = namespace::qualify(&namespace.name, &rule.job);
             self.rights
                 .in_namespace(Some(namespace::of(&job)), NamespacePermission::View)
-                .or_else(|_| invalid("affinity", format!("you may not view the job {job}")))?;
+                .or_else(|_| invalid("affinity", frozen::access::may_not_view_job(&job)))?;
         }
         let is_root = self.rights.all().is_ok();
         // The node itself runs the emulator, to find out what that supports.
         if options.guest.as_ref().is_some_and(|guest| task.command != [guest.hypervisor()]) && !is_root {
-            return invalid("command", "only root may choose a VM's emulator and its arguments".into());
+            return invalid("command", frozen::access::EMULATOR_NEEDS_ROOT.into());
         }
         if is_root && namespace.name == DEFAULT { Ok(()) } else { check_policy(namespace, options) }
     }
@@ -213,23 +212,13 @@ impl<R: Read> Deployer<'_, R> {
 fn check_policy(namespace: &Namespace, options: &TaskOptions) -> Result<(), Reject> {
     let refuse = |field: &str, what: String, list: &[String]| {
         let allowed = if list.is_empty() { "none".into() } else { list.join(", ") };
-        invalid(
-            field,
-            format!(
-                "{what}; the namespace {0} allows {allowed}. Root can change that: cairn namespace update {0}",
-                namespace.name
-            ),
-        )
+        invalid(field, frozen::access::not_allowed(&what, &namespace.name, &allowed))
     };
     let priority = options.scheduling.as_ref().map_or(0, |it| it.priority);
     if priority > namespace.priority_max.cast_signed() {
         return invalid(
             "priority",
-            format!(
-                "{priority}; the namespace {0} allows at most {1}. Root can change that: cairn namespace update {0} \
-                 --priority-max {priority}",
-                namespace.name, namespace.priority_max
-            ),
+            frozen::access::priority_too_high(priority, &namespace.name, namespace.priority_max),
         );
     }
     let lacks = |driver: &str| !namespace.drivers.iter().any(|allowed| allowed == driver);
@@ -242,7 +231,7 @@ fn check_policy(namespace: &Namespace, options: &TaskOptions) -> Result<(), Reje
     let has_exec_check = matches!(options.health.as_ref().and_then(|check| check.way.as_ref()), Some(Way::Exec(_)));
     let has_exec_check = has_exec_check && options.image().is_none();
     if lacks(PROCESS) && (has_exec_check || options.guest.as_ref().is_some_and(|guest| guest.loopback)) {
-        return refuse("driver", format!("vm.loopback and health.exec need {PROCESS}"), &namespace.drivers);
+        return refuse("driver", frozen::access::needs_process_driver(PROCESS), &namespace.drivers);
     }
     if options.run_as.is_empty() || namespace.users.contains(&options.run_as) {
         Ok(())

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use cairn_model::error::{Fault, Reject};
-use cairn_model::error_text::RAISE_QUOTA;
 use cairn_model::proto::v1::{Guest, Head, Job, JobSpec, Namespace, Resources, TaskSpec, Usage, Worker};
 use cairn_model::rules::format;
 use cairn_model::rules::namespace::quota::{Dimension, limits};
@@ -14,6 +13,7 @@ use cairn_model::table::Read;
 
 use crate::rows::{job, scheduling, service, task, vm, volume, worker};
 use crate::schema::TASK_USAGE;
+use crate::wording::frozen;
 
 /// An amount in each of [`DIMENSIONS`].
 #[derive(Clone, Copy, Default)]
@@ -62,10 +62,7 @@ fn check_states_disk(namespace: &Namespace, before: Option<&JobSpec>, spec: &Job
     let is_new = !before.and_then(vm::of).is_some_and(vm::has_disk);
     let is_unsized = vm::of(spec).is_some_and(|guest| vm::has_disk(guest) && stated_bytes(guest) == 0);
     if is_new && is_unsized && namespace.quota.is_some_and(|quota| quota.disk_bytes.is_some()) {
-        invalid(
-            "vm.disk",
-            format!("missing; the namespace {} has a quota for it, so give a size: --disk", namespace.name),
-        )
+        invalid("vm.disk", frozen::namespace::disk_size_missing(&namespace.name))
     } else {
         Ok(())
     }
@@ -182,13 +179,12 @@ fn check(head: &Head, rows: &impl Read, namespace: &Namespace, more: Amounts) ->
     {
         if let Some(max) = max.filter(|max| more > 0 && used.saturating_add(more) > *max) {
             sometimes!("a namespace's quota refused a deployment");
-            return Ok(Err(Reject::Conflict(format!(
-                "the namespace {0} has a quota of {1} for {name}, uses {2}, and this needs {3} more. \
-                 {RAISE_QUOTA}: cairn namespace update {0} --{name}",
-                namespace.name,
+            return Ok(Err(Reject::Conflict(frozen::namespace::quota_exceeded(
+                &namespace.name,
                 text(max),
+                name,
                 text(used),
-                text(more)
+                text(more),
             ))));
         }
     }
@@ -203,7 +199,7 @@ fn check_reserves(namespace: &Namespace, task: &TaskSpec) -> Result<(), Reject> 
         [("cpu", quota.cpu_milli, wanted.cpu_milli), ("memory", quota.memory_bytes, wanted.memory_bytes)]
     {
         if max.is_some() && amount == 0 {
-            return invalid(field, format!("0; the namespace {} has a quota for it, so reserve some", namespace.name));
+            return invalid(field, frozen::namespace::reserves_nothing(&namespace.name));
         }
     }
     Ok(())
@@ -235,7 +231,7 @@ pub(super) fn check_job(
         return Ok(Ok(()));
     }
     if spec.overlap && !spec.schedule.is_empty() {
-        let why = format!("\"allow\"; runs that pile up would pass the quota of the namespace {}", namespace.name);
+        let why = frozen::namespace::overlap_under_quota(&namespace.name);
         return Ok(invalid("overlap", why));
     }
     if let Err(reject) = spec.steps.iter().flat_map(|step| &step.task).try_for_each(|it| check_reserves(namespace, it))
@@ -262,12 +258,12 @@ pub(super) fn check_job(
     let more = wanted.max(rollback).with(had, u64::saturating_sub);
     // The refusal explains any part of the amount that the specification does not show.
     Ok(match check(head, rows, namespace, more)? {
-        Err(Reject::Conflict(why)) if before.is_some_and(is_further) => Err(Reject::Conflict(format!(
-            "{why}. The job's old versions count until their runs end; see: cairn deployment list"
-        ))),
-        Err(Reject::Conflict(why)) if wanted.max(rollback).0 != wanted.0 => Err(Reject::Conflict(format!(
-            "{why}. The last good version counts until the update has ended, because it may roll back"
-        ))),
+        Err(Reject::Conflict(why)) if before.is_some_and(is_further) => {
+            Err(Reject::Conflict(frozen::namespace::old_versions_count(&why)))
+        }
+        Err(Reject::Conflict(why)) if wanted.max(rollback).0 != wanted.0 => {
+            Err(Reject::Conflict(frozen::namespace::rollback_counts(&why)))
+        }
         verdict => verdict,
     })
 }

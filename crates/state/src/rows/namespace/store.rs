@@ -14,6 +14,7 @@ use cairn_model::table::Read;
 use super::{account, blobs, quota};
 use crate::rows::{job, volume};
 use crate::schema::JOBS;
+use crate::wording::frozen;
 
 type Verdict = Result<Result<(), Reject>, Fault>;
 
@@ -23,9 +24,7 @@ pub(crate) fn quota_of(rows: &impl Read, namespace: &str) -> Result<StoreQuota, 
 
 /// `option` is the one of `cairn namespace update` that sets the bound.
 pub(crate) fn exceeded(namespace: &str, what: &str, option: &str, wanted: u64, limit: u64) -> Reject {
-    let what = format!(
-        "the {what} of the namespace {namespace} ({wanted} with this; root sets `cairn namespace update {namespace} --{option}`)"
-    );
+    let what = frozen::limit::of_namespace(what, namespace, wanted, option);
     Reject::LimitReached { what, limit }
 }
 
@@ -71,9 +70,11 @@ pub(crate) fn check_share(
 }
 
 pub(super) fn check_task(rows: &impl Read, namespace: &str, input_bytes: u64) -> Verdict {
-    let tasks = check_share(rows, namespace, ("live tasks", TASKS_LIVE_MAX), 1, || quota::live_tasks(rows, namespace))?;
+    let tasks = check_share(rows, namespace, (frozen::limit::LIVE_TASKS, TASKS_LIVE_MAX), 1, || {
+        quota::live_tasks(rows, namespace)
+    })?;
     let inputs = || Ok(account::of_namespace(rows, namespace)?.input_bytes);
-    Ok(tasks.and(check_share(rows, namespace, ("bytes of standard input", INPUTS_BYTES_MAX), input_bytes, inputs)?))
+    Ok(tasks.and(check_share(rows, namespace, (frozen::limit::INPUT_BYTES, INPUTS_BYTES_MAX), input_bytes, inputs)?))
 }
 
 pub(super) fn check_job(rows: &impl Read, namespace: &str, before: Option<&Job>, spec: &JobSpec) -> Verdict {
@@ -90,7 +91,7 @@ pub(super) fn check_job(rows: &impl Read, namespace: &str, before: Option<&Job>,
     }
     let by_job = volumes(rows, namespace)?;
     let more = volumes_of(spec).saturating_sub(by_job.get(&spec.name).copied().unwrap_or(0));
-    check_share(rows, namespace, ("volumes of services", SERVICE_VOLUMES_MAX as u64), more, || {
+    check_share(rows, namespace, (frozen::limit::SERVICE_VOLUMES, SERVICE_VOLUMES_MAX as u64), more, || {
         Ok(by_job.values().sum())
     })
 }

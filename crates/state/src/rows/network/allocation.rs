@@ -11,6 +11,7 @@ use cairn_model::table::Read;
 
 use super::{containers, find, not_found};
 use crate::rows::{job, namespace, service, vm};
+use crate::wording::frozen;
 
 /// What a put does to its job's address.
 pub enum Outcome {
@@ -58,10 +59,10 @@ pub fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<Result<Outcome, Rej
     if let Some(guest) = wants {
         let namespace = namespace::of(name);
         let Some(network) = find(rows, &guest.network)?.filter(|network| network.namespace() == namespace) else {
-            return Ok(Err(not_found(&format!("{} in the namespace {namespace}", guest.network))));
+            return Ok(Err(not_found(&frozen::noun::in_namespace(&guest.network, namespace))));
         };
         if network.is_for_containers() {
-            return Ok(invalid("vm.network", format!("{} is for containers; see: cairn network list", guest.network)));
+            return Ok(invalid("vm.network", frozen::network::is_for_containers(&guest.network)));
         }
         match choose(&network, &network.pool()?, guest) {
             Ok(chosen) => address = Some(chosen),
@@ -69,9 +70,7 @@ pub fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<Result<Outcome, Rej
         }
     }
     if service::is_live(rows, name)? {
-        let why = format!(
-            "the network and the address of {name} can change only while it is off; first: cairn vm stop {name}"
-        );
+        let why = frozen::network::vm_must_be_off(name);
         return Ok(Err(Reject::Conflict(why)));
     }
     Ok(Ok(Outcome::Changes(address)))
@@ -79,25 +78,25 @@ pub fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<Result<Outcome, Rej
 
 fn choose(network: &Network, pool: &Pool, guest: &Guest) -> Result<Ipv4Addr, Reject> {
     let name = network.name();
-    let conflict = |why: String| Reject::Conflict(format!("network {name}: {why}; see: cairn network status {name}"));
+    let conflict = |why: String| Reject::Conflict(frozen::network::address_conflict(name, &why));
     if network.allocations.len() >= NETWORK_ADDRESSES_MAX {
-        return Err(conflict(format!("the limit of {NETWORK_ADDRESSES_MAX} addresses is reached")));
+        return Err(conflict(frozen::network::too_many_addresses(NETWORK_ADDRESSES_MAX)));
     }
     if guest.address.is_empty() {
         let first = pool.free(network.taken()).first().map(|free| Ipv4Addr::from(*free.start()));
         sometimes!(first.is_none(), "a network had no free address");
-        return first.ok_or_else(|| conflict(format!("no address of {} is free", pool.range)));
+        return first.ok_or_else(|| conflict(frozen::network::range_full(pool.range)));
     }
     let address = parse_address("vm.address", &guest.address)?;
     if !pool.usable().contains(&address) {
         let (first, last) = pool.usable().into_inner();
-        return invalid("vm.address", format!("{address}; the network {name} has {first} to {last}"));
+        return invalid("vm.address", frozen::network::address_out_of_range(address, name, first, last));
     }
     match network.allocations.iter().find(|it| it.address == address.to_bits()) {
         Some(Allocation { job, lost_on, .. }) if job.is_empty() => {
-            Err(conflict(format!("{address} is held for a VM that may still run on the removed worker {lost_on}")))
+            Err(conflict(frozen::network::address_held(address, lost_on)))
         }
-        Some(Allocation { job, .. }) => Err(conflict(format!("{address} belongs to the VM {job}"))),
+        Some(Allocation { job, .. }) => Err(conflict(frozen::network::address_taken(address, job))),
         None => Ok(address),
     }
 }

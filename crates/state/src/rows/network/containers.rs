@@ -14,6 +14,7 @@ use ipnet::Ipv4Net;
 
 use super::all;
 use crate::rows::{member, namespace, service};
+use crate::wording::frozen;
 
 /// Where the ranges of new networks come from. The defaults of Docker, Podman and Kubernetes lie elsewhere.
 const RANGES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 212, 0, 0), 14);
@@ -61,10 +62,8 @@ pub(super) fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), R
     let Some(wanted) = entry(spec) else { return Ok(Ok(())) };
     Ok(Err(Reject::Conflict(match find_or_plan(rows, namespace::of(&spec.name))? {
         Some(it) if it.services.iter().any(|one| one.name == wanted.name) || it.free_count()? > 0 => return Ok(Ok(())),
-        Some(it) => format!("network {0} has no free address; see: cairn network status {0}", it.name()),
-        None => {
-            format!("no range in {RANGES} is free; choose one: cairn network create NAME --range CIDR --containers")
-        }
+        Some(it) => frozen::network::no_free_address(it.name()),
+        None => frozen::network::no_free_range(RANGES),
     })))
 }
 

@@ -14,9 +14,10 @@ use cairn_model::table::Read;
 use crate::rows::member;
 use crate::rows::view::View;
 use crate::schema::NETWORKS;
+use crate::wording::frozen;
 
 pub(crate) fn not_found(name: &str) -> Reject {
-    Reject::NotFound(format!("network {name}"))
+    Reject::NotFound(frozen::noun::network(name))
 }
 
 pub(crate) fn find(rows: &impl Read, name: &str) -> Result<Option<Network>, Fault> {

@@ -8,6 +8,7 @@ use cairn_model::table::Read;
 
 use super::{obstacle, of_owner};
 use crate::rows::{namespace, task};
+use crate::wording::frozen;
 
 /// Gives a pending task the present state of the volume that it borrows.
 pub(super) fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
@@ -17,7 +18,7 @@ pub(super) fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
     let owner = namespace::qualify(namespace::of_task(task), owner);
     task.borrowed = Some(match of_owner(rows, &owner)?.filter(|volume| volume.is_made) {
         Some(volume) => Borrowed { waits_for: obstacle(rows, &volume)?, volume: volume.name, home: volume.home },
-        None => Borrowed { waits_for: format!("{owner} has no volume; see: cairn volume list"), ..Borrowed::default() },
+        None => Borrowed { waits_for: frozen::volume::owner_has_none(&owner), ..Borrowed::default() },
     });
     Ok(())
 }
@@ -36,7 +37,7 @@ pub(super) fn is_shared(rows: &impl Read, volume: &Volume) -> Result<bool, Fault
 /// Why a volume must stay where it is, if a task uses it.
 pub(crate) fn in_use(rows: &impl Read, volume: &Volume) -> Result<Option<String>, Fault> {
     Ok(borrower(rows, volume)?.map(|task| match task.instance {
-        Some(_) => format!("{} shares its volume; first: cairn job stop {}", task::name(&task), task.job),
-        None => format!("the task {} uses its volume; wait for that, or stop it", task::name(&task)),
+        Some(_) => frozen::volume::shared_with(task::name(&task), &task.job),
+        None => frozen::volume::used_by_task(task::name(&task)),
     }))
 }

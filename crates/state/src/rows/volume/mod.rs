@@ -20,6 +20,7 @@ pub use self::places::is_full;
 pub(crate) use self::places::of_place;
 use crate::rows::{job, member, service, vm};
 use crate::schema::VOLUME_ROWS;
+use crate::wording::frozen;
 
 /// A volume, unless it is deleted or the state is older than format 7.
 pub fn find(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
@@ -68,12 +69,9 @@ pub fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
 /// Why no attempt can use a volume now; empty if one can.
 fn obstacle(rows: &impl Read, volume: &Volume) -> Result<String, Fault> {
     Ok(match volume.orders.first() {
-        _ if is_stranded(rows, volume)? => format!(
-            "its volume {} is on no worker of this cluster; bring that worker back, or see: cairn volume list",
-            volume.name
-        ),
-        Some(order) if order.verb() == Verb::Move => format!("its volume is being moved to worker {}", order.to),
-        Some(order) => format!("worker {} has yet to {}", volume.home, order.describe()),
+        _ if is_stranded(rows, volume)? => frozen::volume::stranded(&volume.name),
+        Some(order) if order.verb() == Verb::Move => frozen::volume::moving_to(order.to),
+        Some(order) => frozen::volume::order_pending(volume.home, order.describe()),
         None => String::new(),
     })
 }
@@ -92,13 +90,13 @@ pub(crate) fn check_put(rows: &impl Read, job: Option<&Job>, spec: &JobSpec) -> 
     let wanted = &guest.volume;
     if !wanted.is_empty() && wanted != own {
         if !own.is_empty() {
-            return conflict(format!("its volume is {own}, and cannot become {wanted}"));
+            return conflict(frozen::volume::cannot_be_replaced(own, wanted));
         }
         if let Some(other) = find(rows, wanted)? {
-            return conflict(format!("the volume {wanted} belongs to {}", other.job));
+            return conflict(frozen::volume::belongs_to(wanted, &other.job));
         }
         if copies::of_volume(rows, wanted)?.iter().all(|(_, copy)| copy.is_directory) {
-            return conflict(format!("no worker has a volume {wanted} with a disk; see: cairn volume list"));
+            return conflict(frozen::volume::no_copy_with_disk(wanted));
         }
     }
     let Some(Volume { manifest: Some(manifest), attempt, .. }) = find(rows, own)? else { return Ok(Ok(())) };
@@ -108,7 +106,7 @@ pub(crate) fn check_put(rows: &impl Read, job: Option<&Job>, spec: &JobSpec) -> 
     // Sizes are rounded up to whole sectors.
     if is_resized && guest.disk_bytes > 0 && guest.disk_bytes.next_multiple_of(512) < manifest.disk_bytes {
         let [wanted, has] = [guest.disk_bytes, manifest.disk_bytes].map(|bytes| bytes >> 20);
-        return conflict(format!("its disk has {has} MiB, and cannot shrink to {wanted} MiB"));
+        return conflict(frozen::volume::cannot_shrink(has, wanted));
     }
     match manifest.check_saved_memory(&Shape::of(guest)) {
         Err(why) if attempt == 0 => conflict(why),

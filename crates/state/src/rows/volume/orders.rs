@@ -10,6 +10,7 @@ use cairn_model::table::Read;
 use super::target::{self, At};
 use super::{borrow, is_stranded};
 use crate::rows::worker;
+use crate::wording::frozen;
 
 /// Checks that an order can be executed, and chooses the target of a move that names none.
 pub(crate) fn admit(
@@ -21,23 +22,23 @@ pub(crate) fn admit(
     let row = worker::find(at.rows, NodeId(volume.home))?;
     let needs_shim = volume.attempt > 0 && (order.is_for_shim() || order.suspends);
     let why = if volume.deletes_up_to.is_some() {
-        "it is being deleted".into()
+        frozen::volume::IS_BEING_DELETED.into()
     } else if volume.place.is_some() && (order.verb() != Verb::Move || order.suspends) {
-        "only a VM has snapshots and saved memory".into()
+        frozen::volume::ONLY_FOR_VM.into()
     } else if is_stranded(at.rows, volume)? {
-        "its volume is on no worker of this cluster; see: cairn volume list".into()
+        frozen::volume::IS_STRANDED.into()
     } else if !volume.is_made && volume.place.is_some() {
-        "its volume has not been created yet; see: cairn job status".into()
+        frozen::volume::NOT_CREATED.into()
     } else if !volume.is_made && order.verb() != Verb::PowerOff {
-        "it has no disk yet; see: cairn vm status".into()
+        frozen::volume::NO_DISK.into()
     } else if home > 0 && row.as_ref().is_some_and(|row| row.status() == WorkerStatus::Offline) {
-        format!("its volume is on worker {home}, which is offline")
+        frozen::volume::home_offline(home)
     } else if home > 0 && row.is_none_or(|row| row.understands < target::level(volume)) {
-        format!("its volume is on worker {home}, which must be upgraded for this")
+        frozen::volume::home_too_old(home)
     } else if needs_shim && !volume.takes_orders {
-        "it was started by an older version; stop and start it first".into()
+        frozen::volume::SHIM_TOO_OLD.into()
     } else if volume.orders.len() >= ORDERS_MAX {
-        format!("{} orders are waiting; at most {ORDERS_MAX}", volume.orders.len())
+        frozen::volume::too_many_orders(volume.orders.len(), ORDERS_MAX)
     } else if let Some(why) = borrow::in_use(at.rows, volume)? {
         why
     } else if order.verb() == Verb::Move && order.to != home {

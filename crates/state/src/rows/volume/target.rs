@@ -12,6 +12,7 @@ use cairn_model::time::ClusterTime;
 use super::{all, copies, places, reserves};
 use crate::rows::scheduling::{self, Near};
 use crate::rows::{job, namespace, room, service, task, worker};
+use crate::wording::frozen;
 
 /// The workers whose obstacles a refusal names.
 const NAMED_MAX: usize = 4;
@@ -42,7 +43,7 @@ pub(super) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
     let job = job::find(rows, &volume.job)?;
     let spec = job.as_ref().map(|job| job::spec(rows, job)).transpose()?.unwrap_or_default();
     if volume.place.is_some() && spec.service.as_ref().is_some_and(|service| service.on_all_workers) {
-        return Ok(Err("its job has count = \"all\", so the volume belongs to its worker".into()));
+        return Ok(Err(frozen::volume::BOUND_TO_WORKER.into()));
     }
     // Earlier formats do not provide for a rollback, as if the job had no good version.
     let job = if at.has_moves { job.unwrap_or_default() } else { Job::default() };
@@ -64,27 +65,27 @@ pub(super) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
         let free = worker.capacity.unwrap_or_default().disk_bytes;
         let has_copy = copies.iter().any(|(id, copy)| *id == worker.id && !copy.is_of_move());
         if !worker::is_available(worker, at.now) {
-            Some("is offline or draining".to_owned())
+            Some(frozen::volume::TARGET_UNAVAILABLE.to_owned())
         } else if worker.understands < level {
-            Some("must be upgraded for this".into())
+            Some(frozen::volume::TARGET_TOO_OLD.into())
         } else if worker.is_disk_full {
-            Some("has a full disk".into())
+            Some(frozen::volume::TARGET_DISK_FULL.into())
         } else if let Some(feature) = worker::missing_features(worker, &task).first() {
-            Some(format!("lacks the feature {feature}"))
+            Some(frozen::volume::target_lacks_feature(feature))
         } else if let Some(rule) = scheduling::violated(&task, worker) {
-            Some(format!("is {rule}"))
+            Some(frozen::volume::target_violates(&rule))
         } else if let Some(Near { rule, .. }) = neighbours.iter().find(|near| !near.is_satisfied(worker)) {
-            Some(format!("is excluded by the {} to the job {}", rule.key(), rule.job))
+            Some(frozen::volume::target_excluded_by_affinity(rule.key(), &rule.job))
         } else if !worker::fits(&task::wanted(&task), &worker::remaining(worker)) {
-            Some("has too little CPU or memory left".into())
+            Some(frozen::volume::TARGET_LACKS_ROOM.into())
         } else if let Some((name, _)) = room::short_of_counted(worker, &task) {
-            Some(format!("has too few units of {name} left"))
+            Some(frozen::volume::target_lacks_units(name))
         } else if let Some(port) = room::taken_port(worker, &task) {
-            Some(format!("has another task on port {port}"))
+            Some(frozen::volume::target_port_taken(port))
         } else if free < used {
-            Some(format!("has {} MiB of disk space, and the volume takes {} MiB", free >> 20, used >> 20))
+            Some(frozen::volume::target_lacks_space(free >> 20, used >> 20))
         } else {
-            has_copy.then(|| "has another copy of the volume; see: cairn volume list".into())
+            has_copy.then(|| frozen::volume::TARGET_HAS_COPY.into())
         }
     };
     let mut workers = members.clone();
@@ -98,12 +99,12 @@ pub(super) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
         (Reverse((in_zone, on_worker)), worker::remaining(worker).memory_bytes)
     };
     let named = workers.iter().take(if at.has_moves { NAMED_MAX } else { 1 });
-    let obstacles = named.map(|worker| format!("worker {} {}", worker.id, lacks(worker).unwrap_or_default()));
+    let obstacles = named.map(|worker| frozen::volume::target_obstacle(worker.id, lacks(worker).unwrap_or_default()));
     Ok(match workers.iter().filter(|worker| lacks(worker).is_none()).max_by_key(rank) {
         Some(best) => Ok(best.id),
         None if !workers.is_empty() => Err(obstacles.collect::<Vec<_>>().join("; ")),
-        None if wanted == 0 => Err("there is no other worker".into()),
-        None => Err(format!("there is no worker {wanted}; see: cairn worker list")),
+        None if wanted == 0 => Err(frozen::volume::NO_OTHER_WORKER.into()),
+        None => Err(frozen::volume::no_such_worker(wanted)),
     })
 }
 

@@ -3,9 +3,22 @@
 //! They are in rows, in cached replies and in journals, so a member with other words computes another digest and
 //! stops. Released clients also recognise some by their text (`cairn_model::error_text`). `tests/released` replays them.
 //!
-//! To improve a refusal, give it a code in [`super::refusals`], and move its sentence to [`refusal`].
+//! To improve a refusal, give it a code in [`super::refusals`], and have [`refusal`] call its sentence.
 
+pub(crate) mod access;
+pub(crate) mod audit;
 mod codes;
+pub(crate) mod damage;
+pub(crate) mod job;
+pub(crate) mod limit;
+pub(crate) mod namespace;
+pub(crate) mod network;
+pub(crate) mod noun;
+pub(crate) mod object;
+pub(crate) mod run;
+pub(crate) mod store;
+pub(crate) mod task;
+pub(crate) mod volume;
 
 use cairn_model::rules::format;
 

@@ -36,6 +36,7 @@ use crate::rows::workflow::has_entry;
 use crate::rows::workflow::object::{CANCELLED, OVER_LIMIT, permission_to_call};
 use crate::rows::{self, calendar, task};
 use crate::schema::RunKey;
+use crate::wording::frozen;
 
 /// The pauses before an operation that had to wait is tried again.
 const BLOCKED: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
@@ -102,7 +103,7 @@ fn check(apply: &Apply<'_>, run: &Run, record: &RunRecord, operation: &Operation
     match &operation.kind {
         _ if let Some(why) = fullness(apply, run) => invalid("journal", why),
         Some(Kind::Sleep(_)) if run.timers.len() >= RUN_TIMERS_MAX && !has_large_runs(apply) => {
-            Err(Reject::LimitReached { what: "the sleeps of one run".into(), limit: RUN_TIMERS_MAX as u64 })
+            Err(Reject::LimitReached { what: frozen::limit::SLEEPS.into(), limit: RUN_TIMERS_MAX as u64 })
         }
         // A call that is under way may go on, and so may free space.
         Some(Kind::Call(_)) if !record.deferred.is_empty() => Err(KvReject::NoSpace.into()),
@@ -163,8 +164,8 @@ fn refuse(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, reject: &
         (reject, rows::workflow::object::directory::deployment(&apply.rows, run.version)?)
     {
         why += &match &*deployment.role {
-            "" => "; its deployment has no role".into(),
-            role => format!("; the role {role} needs {}", permission_for(apply, operation, &deployment.namespace)?),
+            "" => frozen::object::DEPLOYMENT_HAS_NO_ROLE.into(),
+            role => frozen::object::role_needs(role, permission_for(apply, operation, &deployment.namespace)?),
         };
     }
     // An operator can give the built-in service the role that it lacks.
@@ -194,15 +195,15 @@ fn permission_for(apply: &Apply<'_>, operation: &Operation, namespace: &str) -> 
         Some(it) if it.service != BUILT_IN => {
             permission_to_call(it, rows::workflow::object::directory::service(&apply.rows, &it.service)?.as_ref())
         }
-        Some(it) if ["task", "submit"].contains(&&*it.handler) => format!("deploy in the namespace {namespace}"),
-        Some(_) => "permission for the key in the call's input".into(),
-        None => "write permission for the other run, below /cairn/workflows/".into(),
+        Some(it) if ["task", "submit"].contains(&&*it.handler) => frozen::object::deploy_permission(namespace),
+        Some(_) => frozen::object::KEY_PERMISSION.into(),
+        None => frozen::object::RUN_PERMISSION.into(),
     })
 }
 
 fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End) -> Result<(), Fault> {
     match ended {
-        End::Result(outcome) if let Err(reject) = check_outcome("the result", outcome, value_max(apply)) => {
+        End::Result(outcome) if let Err(reject) = check_outcome(frozen::noun::RESULT, outcome, value_max(apply)) => {
             if has_large_runs(apply) {
                 fail_at_limit(apply, run, &reject.to_string())?
             } else {
@@ -223,7 +224,7 @@ fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End)
             invocation(run).failures += u32::from(!failure.is_unsent);
             run.trouble = short(&failure.why);
             rest(apply, run, Some(failure.pause_ms))?;
-            note_wait(apply, run, "its next attempt");
+            note_wait(apply, run, frozen::noun::NEXT_ATTEMPT);
             // The handler may have failed before it heard of a cancellation, which must not wait out the pause.
             let is_cancel = |entry: &RunEntry| entry.kind() == run_entry::Kind::Cancel;
             if run.cancelled && has_large_runs(apply) && has_entry(&apply.rows, run, record.seen, is_cancel)? {
@@ -275,7 +276,7 @@ pub(crate) fn on_resumed(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fau
 /// Moves a call to a deployment, or with 0 to the one that gets new calls. Returns false if it is there already.
 pub(crate) fn move_to(apply: &mut Apply<'_>, run: &mut Run, to: u32) -> Result<Result<bool, String>, Fault> {
     if !is_deployed(run) {
-        return Ok(Err("is served by workflow hosts, and has no deployment".into()));
+        return Ok(Err(frozen::object::HAS_NO_DEPLOYMENT.into()));
     }
     let service = rows::workflow::object::directory::service_at(&apply.rows, &run.workflow, to)?
         .filter(|it| it.is_deployed)
@@ -284,21 +285,18 @@ pub(crate) fn move_to(apply: &mut Apply<'_>, run: &mut Run, to: u32) -> Result<R
     let it = invocation(run);
     let has_handler = rows::workflow::object::directory::handler_of(&service, &it.handler)
         .is_ok_and(|found| found.access == it.access);
-    let name = if to == 0 { "the latest deployment".into() } else { format!("deployment {to}") };
+    let name = if to == 0 { frozen::noun::LATEST_DEPLOYMENT.into() } else { frozen::noun::deployment(to) };
     let target =
         if has_handler { rows::workflow::object::directory::deployment(&apply.rows, service.version)? } else { None };
     match target {
         None => {
-            return Ok(Err(format!(
-                "cannot move: {name} does not exist, or has no handler {} of the same type",
-                it.handler
-            )));
+            return Ok(Err(frozen::object::move_lacks_handler(&name, &it.handler)));
         }
         Some(found) if found.is_standby => {
-            return Ok(Err(format!("cannot move: the version of {name} is not good yet")));
+            return Ok(Err(frozen::object::move_to_standby(&name)));
         }
         Some(found) if found.id == run.version => return Ok(Ok(false)),
-        Some(_) if is_executing => return Ok(Err("cannot move while it may be in a step; pause it first".into())),
+        Some(_) if is_executing => return Ok(Err(frozen::object::MOVE_IN_STEP.into())),
         Some(_) => {}
     }
     (invocation(run).is_pinned, invocation(run).failures) = (true, 0);
@@ -318,7 +316,7 @@ pub(super) fn on_orphaned(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fa
     }
     if invocation(run).is_pinned || run.state() == RunState::Stuck {
         space::stop_waiting(apply, run)?;
-        let why = format!("deployment {} was removed; `cairn workflow retry` moves the run to the newest", run.version);
+        let why = frozen::object::deployment_removed(run.version);
         be_stuck(run, &why);
         return Ok(());
     }

@@ -19,6 +19,7 @@ use crate::apply::Apply;
 use crate::apply::workflow::overflow;
 use crate::apply::workflow::run::{has_large_runs, put, set_timer, short, since, take};
 use crate::schema::{RUNS, RunKey};
+use crate::wording::frozen;
 
 /// The longest pause between two looks at a possible cycle.
 const RECHECK_MAX_MS: u64 = 60_000;
@@ -44,7 +45,7 @@ pub(super) fn find(apply: &mut Apply<'_>, queued: &mut Run) -> Result<Option<Str
     let waited_ms = since(apply, queued.started_at_ms);
     let mut pause_ms = (waited_ms / 4).clamp(CYCLE_GRACE.as_millis() as u64 / 4, RECHECK_MAX_MS);
     if waited_ms >= REPORT_AFTER_MS {
-        queued.blocked = short(&format!("possible call cycle: {}", text(&possible)));
+        queued.blocked = short(&frozen::object::possible_cycle(text(&possible)));
     } else {
         pause_ms = pause_ms.min(REPORT_AFTER_MS - waited_ms);
     }
@@ -74,7 +75,11 @@ fn needs(rows: &impl Read, run: &Run, child: &Run) -> Result<bool, Fault> {
         }
         // The call may race with any other wait. Hosts report those for signals only in words.
         None if is_deployed(run) && run.has_overflow => false,
-        None => run.timers.is_empty() && run.promises.is_empty() && !run.waits_for.contains("signal \""),
+        None => {
+            run.timers.is_empty()
+                && run.promises.is_empty()
+                && !run.waits_for.contains(frozen::object::WAITS_FOR_SIGNAL)
+        }
     })
 }
 

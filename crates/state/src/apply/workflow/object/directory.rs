@@ -23,6 +23,7 @@ use crate::rows::{self, calendar};
 use crate::schema::{
     DEPLOYMENTS, DURABLE_SERVICES, NOTICES, Notice, NoticeKey, PINNED_RUNS, PinKey, RunKey, ServiceKey,
 };
+use crate::wording::frozen;
 
 pub(crate) fn change_deployment(apply: &mut Apply<'_>, change: &ChangeDeployment) -> Refusable<ChangeDeploymentReply> {
     match &change.change {
@@ -59,10 +60,10 @@ pub(super) fn put(
     services: &[DurableService],
 ) -> Refusable<Deployment> {
     if namespace::find(&apply.rows, &new.namespace)?.is_none() {
-        return Ok(Err(Reject::NotFound(format!("namespace {}", new.namespace))));
+        return Ok(Err(Reject::NotFound(frozen::noun::namespace(&new.namespace))));
     }
     if !new.role.is_empty() && !apply.auth.has_role(&new.role) {
-        return Ok(Err(Reject::NotFound(format!("role {:?}", new.role))));
+        return Ok(Err(Reject::NotFound(frozen::noun::role(&new.role))));
     }
     for service in services {
         if let Err(reject) = names::check(apply, service, &new)? {
@@ -143,12 +144,14 @@ fn remove_asked(
     apply: &mut Apply<'_>,
     &RemoveDeployment { id, force }: &RemoveDeployment,
 ) -> Refusable<ChangeDeploymentReply> {
-    let Some(old) = deployment(&apply.rows, id)? else { return Ok(Err(Reject::NotFound(format!("deployment {id}")))) };
+    let Some(old) = deployment(&apply.rows, id)? else {
+        return Ok(Err(Reject::NotFound(frozen::noun::deployment(id))));
+    };
     if let Err(reject) = jobs::check_removal(apply, &old)? {
         return Ok(Err(reject));
     }
     if !force && let Some(run) = first_run(&apply.rows, id)? {
-        return Ok(Err(Reject::Conflict(format!("deployment {id} has runs that have not ended, such as {run}"))));
+        return Ok(Err(Reject::Conflict(frozen::object::deployment_has_runs(id, &run))));
     }
     jobs::forget(apply, &old)?;
     remove(apply, id).map(|()| Ok(ChangeDeploymentReply { deployment: Some(shown(old)), ..Default::default() }))
@@ -217,10 +220,10 @@ pub(crate) fn check_hosted(rows: &impl Read, keep: &KeepHost) -> Refusable<()> {
     for name in keep.serves.iter().map(|served| &served.workflow) {
         let is_object = keep.objects.iter().any(|object| object.name == *name);
         let why = match service(rows, name)? {
-            Some(found) if found.is_deployed => format!("{name} is served by deployment {}", found.version),
-            Some(_) if !is_object => format!("{name} is a durable object"),
+            Some(found) if found.is_deployed => frozen::object::served_by_deployment(name, found.version),
+            Some(_) if !is_object => frozen::object::is_object(name),
             None if is_object && rows::workflow::host::has_live(rows, name)? => {
-                format!("other hosts serve {name} as a workflow")
+                frozen::object::served_as_workflow(name)
             }
             _ => continue,
         };

@@ -12,11 +12,12 @@ use crate::rows::workflow::object::{self, Refusable, counters};
 use crate::rows::workflow::{find, settings};
 use crate::rows::{self, damage};
 use crate::schema::{OBJECT_QUEUES, OBJECT_ROWS, Object, ObjectRowKey, Part};
+use crate::wording::frozen;
 
 pub(super) fn set(apply: &mut Apply<'_>, asked: &SetObjectState) -> Refusable<ChangeDeploymentReply> {
     let SetObjectState { service, key, name, value } = asked;
     if object::service(&apply.rows, service)?.is_none_or(|it| it.kind() != durable_service::Kind::Object) {
-        return Ok(Err(Reject::NotFound(format!("the object {service:?}"))));
+        return Ok(Err(Reject::NotFound(frozen::noun::object(service))));
     }
     let object = Object { service, key };
     let one = DeleteObjects { service: service.clone(), key: Some(key.clone()) };
@@ -55,7 +56,7 @@ pub(super) fn delete(apply: &mut Apply<'_>, asked: &DeleteObjects) -> Refusable<
 
 fn busy(DeleteObjects { service, key }: &DeleteObjects) -> Reject {
     let name = key.as_ref().map_or(service.clone(), |key| format!("{service}/{key}"));
-    Reject::Conflict(format!("{name} has calls that have not ended; see: cairn workflow list {service}"))
+    Reject::Conflict(frozen::object::has_calls(&name, service))
 }
 
 fn has_calls(rows: &impl Read, DeleteObjects { service, key }: &DeleteObjects) -> Result<bool, Fault> {

@@ -27,6 +27,7 @@ use crate::rows::workflow::find;
 use crate::rows::workflow::object::{CANCELLED, Refusable, is_admitted};
 use crate::rows::{self, calendar, damage};
 use crate::schema::{OBJECT_QUEUES, Object, Part, RunKey, Topic};
+use crate::wording::frozen;
 
 /// The failure code of a call that would wait for itself: Loop Detected.
 const CYCLE: u32 = 508;
@@ -40,13 +41,11 @@ pub(crate) fn invoke_from_outside(apply: &mut Apply<'_>, call: &Invoke, user: &s
 
         let name = call.target.as_ref().map_or("", |target| &target.handler);
         match service.and_then(|service| rows::workflow::object::directory::handler_of(service, name).ok()) {
-            Some(handler) if handler.is_private => {
-                invalid("handler", format!("{name}; only other handlers may call it"))
-            }
+            Some(handler) if handler.is_private => invalid("handler", frozen::object::handler_is_private(name)),
             _ => Ok(()),
         }
     };
-    let Ok(id) = call.id[..].try_into() else { return Ok(invalid("id", format!("it needs {ID_BYTES} bytes"))) };
+    let Ok(id) = call.id[..].try_into() else { return Ok(invalid("id", frozen::object::id_length(ID_BYTES))) };
     Ok(invoke(apply, call, Origin { id, is_awaited: false, trace: String::new() }, permit)?
         .map(|it| InvokeReply { id: id_of(&it.id), is_new: it.is_new }))
 }
@@ -78,7 +77,7 @@ pub(super) fn invoke(
 ) -> Refusable<Invoked> {
     let HandlerName { service: name, key, handler } = call.target.clone().unwrap_or_default();
     let service = rows::workflow::object::directory::service(&apply.rows, &name)?;
-    let missing = || Reject::NotFound(format!("the service {name:?}"));
+    let missing = || Reject::NotFound(frozen::noun::service(&name));
     let found = service
         .as_ref()
         .ok_or_else(missing)
@@ -91,13 +90,13 @@ pub(super) fn invoke(
     };
     let (service, handler) = match permit(service.as_ref(), &path(&name, &run_id)).and(found) {
         Ok(_) if access == HandlerAccess::Stateless && !key.is_empty() => {
-            return Ok(invalid("key", format!("{key:?}; {name} is a service, and has no keys")));
+            return Ok(invalid("key", frozen::object::service_has_no_keys(&key, &name)));
         }
         Ok(_)
             if access == HandlerAccess::Main && key.is_empty()
                 || access != HandlerAccess::Stateless && call.has_no_key =>
         {
-            return Ok(invalid("key", format!("missing; a call of {name} is {name}/KEY/{handler}")));
+            return Ok(invalid("key", frozen::object::key_missing(&name, &handler)));
         }
         Ok(found) => found,
         Err(reject) => return Ok(Err(reject)),
@@ -122,7 +121,7 @@ pub(super) fn invoke(
         return Ok(Err(damage::reject(&object, &why)));
     }
     if find(&apply.rows, &name, &run_id)?.is_some() {
-        return Ok(Err(Reject::Conflict(format!("run {name}/{run_id} exists already, and is not a deployment's"))));
+        return Ok(Err(Reject::Conflict(frozen::object::run_exists(&name, &run_id))));
     }
     let has_room = if once.is_empty() {
         Ok(())
@@ -175,16 +174,17 @@ pub(crate) fn as_main(apply: &Apply<'_>, new: &Run) -> Refusable<Option<Invocati
     };
     // Only a host that uses a call's number twice can get here.
     if apply.has(format::CONTAINMENT) && rows::workflow::object::results::row(&apply.rows, &new.key)?.is_some() {
-        return Ok(Err(Reject::Conflict(format!("the invocation id {} is taken", id_of(&new.key)))));
+        return Ok(Err(Reject::Conflict(frozen::object::id_taken(id_of(&new.key)))));
     }
     Ok(match service.handlers.iter().find(|handler| handler.access() == HandlerAccess::Main) {
         Some(main) => check_key(&new.id).map(|()| Some(invocation_of(&service, main, &new.id))),
         None => {
-            let what = if service.kind() == ServiceKind::Object { "a durable object" } else { "a service" };
-            invalid(
-                "workflow",
-                format!("{} is {what}: call one of its handlers with `cairn object call`", service.name),
-            )
+            let what = if service.kind() == ServiceKind::Object {
+                frozen::noun::A_DURABLE_OBJECT
+            } else {
+                frozen::noun::A_SERVICE
+            };
+            invalid("workflow", frozen::object::not_a_workflow(&service.name, what))
         }
     })
 }
@@ -234,7 +234,7 @@ pub(crate) fn on_timer(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault
         Stage::Queued => {
             let Some(cycle) = cycle::find(apply, run)? else { return Ok(()) };
             sometimes!("a call cycle was found");
-            let why = format!("call cycle: {cycle}; the last waits for the object that the first has");
+            let why = frozen::object::cycle(&cycle);
             end(apply, run, RunState::Failed, entry_of(apply, Kind::End, 0, &failure(CYCLE, why)))
         }
     }

@@ -19,7 +19,7 @@ use crate::rows::workflow::object::Refusable;
 use crate::rows::workflow::object::directory::{deployment, first_run};
 use crate::rows::workflow::object::jobs::{entry, program_at};
 use crate::rows::{self, job, namespace};
-use crate::wording::EventDetail;
+use crate::wording::{EventDetail, frozen};
 
 /// Applies what an instance has answered, unless its job has gone on to another program.
 pub(super) fn register(apply: &mut Apply<'_>, register: &RegisterJob) -> Result<(), Fault> {
@@ -106,12 +106,9 @@ pub(crate) fn undeploy(apply: &mut Apply<'_>, id: u32) -> Result<(), Fault> {
 pub(super) fn check_removal(apply: &Apply<'_>, of: &Deployment) -> Refusable<()> {
     let rows = &apply.rows;
     Ok(match entry(rows, of)? {
-        Some((job, entry)) if !is_superseded(rows, &job, &entry)? => Err(Reject::Conflict(format!(
-            "deployment {} is a version of the job {1} that is {2}; remove that: cairn job stop --remove {1}",
-            of.id,
-            job.name,
-            apply.wording("in use", "in force")
-        ))),
+        Some((job, entry)) if !is_superseded(rows, &job, &entry)? => {
+            Err(Reject::Conflict(frozen::job::deployment_in_use(apply.head.format, of.id, &job.name)))
+        }
         _ => Ok(()),
     })
 }

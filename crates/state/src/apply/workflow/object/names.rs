@@ -21,12 +21,13 @@ use crate::rows::workflow::object::names::is_in_use;
 use crate::rows::workflow::object::{Refusable, counters};
 use crate::rows::{self, workflow};
 use crate::schema::WORKFLOWS;
+use crate::wording::frozen;
 
 fn kind_name(kind: Kind) -> &'static str {
     match kind {
-        Kind::Service => "a service",
-        Kind::Object => "an object",
-        Kind::Workflow => "a workflow",
+        Kind::Service => frozen::noun::A_SERVICE,
+        Kind::Object => frozen::noun::AN_OBJECT,
+        Kind::Workflow => frozen::noun::A_WORKFLOW,
     }
 }
 
@@ -43,19 +44,19 @@ pub(super) fn check(apply: &Apply<'_>, new: &DurableService, taker: &Deployment)
     let why = match current {
         // A job's deployer need not have the permission that a host of this name has needed.
         _ if rows::workflow::host::has_live(rows, name)? || was_hosted && !taker.job.is_empty() => {
-            "is served by workflow hosts".into()
+            frozen::object::SERVED_BY_HOSTS.into()
         }
-        _ if owner != taker.namespace && is_in_use(rows, name)? => format!("belongs to the namespace {owner}"),
-        _ if !job.is_empty() && job != taker.job => format!("is served by the job {job}"),
-        _ if row.namespace != taker.namespace && is_granted_elsewhere(apply, name, taker) => format!(
-            "is granted to another team; a role that deploys in {} needs write permission for /cairn/workflows/{name}/",
-            taker.namespace
-        ),
-        Some(old) if old.kind != new.kind => {
-            format!("is {}, and cannot become {}", kind_name(old.kind()), kind_name(new.kind()))
+        _ if owner != taker.namespace && is_in_use(rows, name)? => frozen::object::name_of_namespace(owner),
+        _ if !job.is_empty() && job != taker.job => frozen::object::served_by_job(&job),
+        _ if row.namespace != taker.namespace && is_granted_elsewhere(apply, name, taker) => {
+            frozen::object::name_granted_elsewhere(&taker.namespace, name)
         }
+        Some(old) if old.kind != new.kind => frozen::object::kind_differs(kind_name(old.kind()), kind_name(new.kind())),
         _ if row.namespace.is_empty() && counters(&apply.head).names >= SERVICE_NAMES_MAX => {
-            return Ok(Err(Reject::LimitReached { what: "names of services".into(), limit: SERVICE_NAMES_MAX }));
+            return Ok(Err(Reject::LimitReached {
+                what: frozen::limit::SERVICE_NAMES.into(),
+                limit: SERVICE_NAMES_MAX,
+            }));
         }
         _ => return Ok(Ok(())),
     };
@@ -84,7 +85,7 @@ pub(super) fn check_share(rows: &impl Read, namespace: &str, services: &[Durable
     for service in services {
         new += u64::from(rows::workflow::settings::find(rows, &service.name)?.namespace != namespace);
     }
-    store::check_share(rows, namespace, ("names of services", SERVICE_NAMES_MAX), new, || {
+    store::check_share(rows, namespace, (frozen::limit::SERVICE_NAMES, SERVICE_NAMES_MAX), new, || {
         Ok(WORKFLOWS.all().values(rows)?.iter().filter(|row| row.namespace == namespace).count() as u64)
     })
 }

@@ -30,6 +30,7 @@ use crate::rows::namespace::account::Growth;
 use crate::rows::workflow::object::{self, ALREADY_INVOKED, Refusable, code_of};
 use crate::rows::{self, namespace};
 use crate::schema::{Object, RUNS, Topic};
+use crate::wording::frozen;
 
 /// Whose permissions a handler has.
 pub(crate) struct Actor {
@@ -117,11 +118,9 @@ pub(super) fn perform(
         Kind::Attach(it) => attach(apply, run, (it, operation.answer), actor)?,
         Kind::StepResult(outcome) => Ok(Done::answer(outcome.clone())),
         Kind::Sleep(_) | Kind::Step(_) | Kind::Custom(_) | Kind::SawState(_) | Kind::SawNames(_) => Ok(Done::default()),
-        _ if access == HandlerAccess::Stateless => {
-            invalid("handler", "it has no key, so no state and no promises".into())
-        }
+        _ if access == HandlerAccess::Stateless => invalid("handler", frozen::object::IS_STATELESS.into()),
         Kind::WriteState(_) | Kind::ClearState(_) if access == HandlerAccess::Shared => {
-            invalid("handler", "it is shared, and may not change the state".into())
+            invalid("handler", frozen::object::IS_SHARED.into())
         }
         Kind::ReadState(name) => Ok(Done::answer(CallOutcome {
             value: rows::workflow::object::store::state(&apply.rows, object, name)?,
@@ -130,7 +129,7 @@ pub(super) fn perform(
         Kind::ListState(_) => {
             let names = serde_json::to_vec(&rows::workflow::object::store::state_names(&apply.rows, object)?)
                 .expect("strings become JSON");
-            check_bytes("the names of the state", names.len(), value_max(apply)).map(|()| Done::answer(value(names)))
+            check_bytes(frozen::noun::STATE_NAMES, names.len(), value_max(apply)).map(|()| Done::answer(value(names)))
         }
         Kind::WriteState(it) => {
             store::set_state(apply, object, &it.name, it.value.as_deref())?.map(|()| Done::default())
@@ -149,7 +148,7 @@ pub(super) fn perform(
         Kind::AwaitPromise(name) => match rows::workflow::object::store::promise(&apply.rows, object, name)? {
             Some(outcome) => Ok(Done::answer(outcome)),
             None if run.promises.len() >= RUN_CHILDREN_MAX && !is_unlimited(apply, run) => {
-                invalid("promise", format!("{name:?}; a run waits for at most {RUN_CHILDREN_MAX} promises"))
+                invalid("promise", frozen::object::too_many_promises(name, RUN_CHILDREN_MAX))
             }
             None => results::wait(apply, &promise(name), run, operation.answer)?
                 .map(|()| Done::awaiting(Awaited::Promise(promise(name)))),
@@ -157,7 +156,7 @@ pub(super) fn perform(
         Kind::CompletePromise(it)
             if rows::workflow::object::store::promise(&apply.rows, object, &it.name)?.is_some() =>
         {
-            Ok(Done::answer(failure(409, "promise was already completed")))
+            Ok(Done::answer(failure(409, frozen::object::PROMISE_COMPLETED)))
         }
         Kind::CompletePromise(it) => {
             let outcome = object::outcome_of(&entry_of(
@@ -207,7 +206,7 @@ fn call(
         return Ok(done.map(|done| Done { id: Some(id_of(&id)), ..done }).or_else(refuse));
     }
     if !call.is_send && run.children.len() >= RUN_CHILDREN_MAX && !is_unlimited(apply, run) {
-        let what = "runs that a run waits for".into();
+        let what = frozen::limit::AWAITED_RUNS.into();
         return Ok(Err(Reject::LimitReached { what, limit: RUN_CHILDREN_MAX as u64 }));
     }
     if let Err(reject) = check_invoke_within(&asked, value_max(apply)) {
@@ -246,7 +245,7 @@ fn await_result(
 /// Applies the command of a call to the built-in service. The answer is the encoded reply, or a task's result.
 fn built_in(apply: &mut Apply<'_>, run: &Run, call: &Call, (actor, serial): (&Actor, u64)) -> Refusable<Done> {
     let Some(user) = &actor.user else {
-        return Ok(invalid("call", format!("the service {BUILT_IN} needs a deployment with a role")));
+        return Ok(invalid("call", frozen::object::built_in_needs_role(BUILT_IN)));
     };
     let handler = call.invoke.as_ref().and_then(|it| it.target.as_ref()).map_or("", |target| &target.handler);
     if handler == "task" && !call.is_send {
@@ -277,7 +276,7 @@ fn attach(apply: &mut Apply<'_>, run: &Run, (attach, answer): (&Attach, u64), ac
     let Some((id, row)) =
         id.zip(id.map(|id| rows::workflow::object::results::outcome(&apply.rows, &id)).transpose()?.flatten())
     else {
-        return Ok(Ok(Done::answer(failure(404, "invocation not found"))));
+        return Ok(Ok(Done::answer(failure(404, frozen::object::INVOCATION_NOT_FOUND))));
     };
     match actor.permit(apply, &row.workflow, &row.id)? {
         Ok(()) if attach.is_peek => Ok(Ok(Done::answer(row.outcome.unwrap_or_default()))),

@@ -25,14 +25,12 @@ use crate::schema::{
     UNANSWERED_OUTCOMES, WAITERS, WaiterKey,
 };
 use crate::storage::{OwnedRow, Range};
+use crate::wording::frozen;
 
 /// Refuses a new idempotency key while the results are at their bound. None is dropped early: its call would repeat.
 pub(super) fn check_room(apply: &Apply<'_>) -> Result<(), Reject> {
     if counters(&apply.head).results_bytes >= RESULTS_BYTES_MAX {
-        Err(Reject::LimitReached {
-            what: "the bytes of the results under idempotency keys".into(),
-            limit: RESULTS_BYTES_MAX,
-        })
+        Err(Reject::LimitReached { what: frozen::limit::RESULT_BYTES.into(), limit: RESULTS_BYTES_MAX })
     } else {
         Ok(())
     }
@@ -79,7 +77,7 @@ pub(crate) fn forget_results(apply: &mut Apply<'_>, most: usize) -> Result<usize
         listing.slot.remove(&mut apply.rows)?;
         IDEMPOTENCY_KEYS.remove(&mut apply.rows, listing.key()?.once)?;
         let Some(kept) = row(&apply.rows, id)? else {
-            apply.found.report(Subject::Indexes, format!("the result of {} is lost", id_of(id)));
+            apply.found.report(Subject::Indexes, frozen::damage::result_lost(id_of(id)));
             continue;
         };
         let bytes = kept.encoded_len() as u64 + INDEX_BYTES;
@@ -121,7 +119,7 @@ pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -
     }
     // A promise that was deleted since must not give a new waiter its old value.
     if UNANSWERED.contains(&apply.rows, topic)? || live >= WAITERS_MAX && !counts_runs {
-        let what = "the calls that wait for one result or promise".into();
+        let what = frozen::limit::WAITERS.into();
         return Ok(Err(Reject::LimitReached { what, limit: WAITERS_MAX as u64 }));
     }
     WAITERS.put(&mut apply.rows, WaiterKey { topic: TopicRef(topic), run: run.number, call }, &own).map(Ok)
@@ -237,7 +235,7 @@ pub(crate) fn answer_more(apply: &mut Apply<'_>, most: usize) -> Result<usize, F
     let topic = unanswered.key()?;
     let ended = if unanswered.value.number > 0 { Some(&unanswered.value) } else { None };
     let outcome = UNANSWERED_OUTCOMES.get(&apply.rows, topic)?;
-    let outcome = outcome.unwrap_or_else(|| object::failure(410, "the result was lost"));
+    let outcome = outcome.unwrap_or_else(|| object::failure(410, frozen::object::RESULT_LOST));
     unanswered.slot.remove(&mut apply.rows)?;
     UNANSWERED_OUTCOMES.remove(&mut apply.rows, topic)?;
     answer_waiters(apply, topic, &outcome, ended)?;
@@ -261,7 +259,7 @@ pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
         }
         Ok(())
     })?;
-    let outcome = Some(object::failure(410, "the call has ended, and its result was lost"));
+    let outcome = Some(object::failure(410, frozen::object::RESULT_OVERWRITTEN));
     let row = InvocationRow { outcome, ..InvocationRow::default() };
     for key in lost {
         // The hash of the key serves as a new id.

@@ -12,6 +12,7 @@ use crate::apply::Apply;
 use crate::apply::workflow::settings;
 use crate::rows;
 use crate::rows::workflow::object::Refusable;
+use crate::wording::frozen;
 
 /// Brings the counts of a call's service up to date with the call.
 pub(super) fn count(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
@@ -37,9 +38,11 @@ pub(super) fn check(apply: &Apply<'_>, service: &str, is_new: bool) -> Refusable
         return Ok(Ok(()));
     }
     let (what, limit) = match rows::workflow::settings::find(&apply.rows, service)? {
-        row if lacks_bytes && row.calls_bytes >= SERVICE_SHARE_BYTES => ("bytes of the journals", SERVICE_SHARE_BYTES),
+        row if lacks_bytes && row.calls_bytes >= SERVICE_SHARE_BYTES => {
+            (frozen::limit::JOURNAL_BYTES, SERVICE_SHARE_BYTES)
+        }
         row if lacks_runs && row.calls >= SERVICE_SHARE_CALLS => ("calls", SERVICE_SHARE_CALLS),
         _ => return Ok(Ok(())),
     };
-    Ok(Err(Reject::LimitReached { what: format!("the {what} of {service}, while the cluster is nearly full,"), limit }))
+    Ok(Err(Reject::LimitReached { what: frozen::limit::share_of_service(what, service), limit }))
 }

@@ -14,6 +14,7 @@ use crate::rows::workflow::object::store::{promise_names, size, state_names};
 use crate::rows::workflow::object::{Refusable, counters};
 use crate::schema::{OBJECT_PROMISES, OBJECT_SIZES, OBJECT_STATES, Object, Part, PromiseKey, SizeKey, StateKey};
 use crate::storage::{Codec, Encoded, Slot};
+use crate::wording::frozen;
 
 /// Sets or removes a value of an object's state. Only growth is refused.
 pub(super) fn set_state(apply: &mut Apply<'_>, object: Object<'_>, name: &str, value: Option<&[u8]>) -> Refusable<()> {
@@ -86,14 +87,14 @@ fn resize(apply: &mut Apply<'_>, object: Object<'_>, old: ObjectSize, new: Objec
 
     let grows = new.bytes > old.bytes;
     let bounds = [
-        ("the values and promises of one object", after.entries, OBJECT_ENTRIES_MAX),
-        ("the bytes of one object", after.bytes, OBJECT_BYTES_MAX),
-        ("the bytes of all objects", total, OBJECTS_BYTES_MAX),
+        (frozen::limit::ENTRIES_OF_OBJECT, after.entries, OBJECT_ENTRIES_MAX),
+        (frozen::limit::BYTES_OF_OBJECT, after.bytes, OBJECT_BYTES_MAX),
+        (frozen::limit::BYTES_OF_ALL_OBJECTS, total, OBJECTS_BYTES_MAX),
     ];
     if grows && let Some((what, wanted, limit)) = bounds.into_iter().find(|(_, wanted, limit)| wanted > limit) {
         // A call that waited would hold its object, and so keep out the calls that make room.
         if run::has_large_runs(apply) {
-            return Ok(Err(Reject::Invalid { field: what.into(), why: format!("{wanted}; at most {limit}") }));
+            return Ok(Err(Reject::Invalid { field: what.into(), why: frozen::limit::at_most(wanted, limit) }));
         }
         return Ok(Err(Reject::LimitReached { what: what.into(), limit }));
     }

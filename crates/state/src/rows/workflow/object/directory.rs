@@ -11,6 +11,7 @@ use cairn_model::table::Read;
 
 use super::jobs;
 use crate::schema::{DEPLOYMENTS, DURABLE_SERVICES, NOTICES, PINNED_RUNS, ServiceKey};
+use crate::wording::frozen;
 
 /// The service of this name that gets new calls.
 pub fn service(rows: &impl Read, name: &str) -> Result<Option<DurableService>, Fault> {
@@ -24,7 +25,7 @@ pub fn service_at(rows: &impl Read, name: &str, deployment: u32) -> Result<Optio
 
 /// Finds a service's handler by name, or fails with `Reject::NotFound`.
 pub fn handler_of<'a>(service: &'a DurableService, name: &str) -> Result<&'a DurableHandler, Reject> {
-    let missing = || Reject::NotFound(format!("the handler {name:?} of {}", service.name));
+    let missing = || Reject::NotFound(frozen::noun::handler(name, &service.name));
     service.handlers.iter().find(|handler| handler.name == name).ok_or_else(missing)
 }
 

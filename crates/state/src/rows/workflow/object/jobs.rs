@@ -9,6 +9,7 @@ use cairn_model::table::Read;
 
 use super::Refusable;
 use crate::rows::{job, publish, service};
+use crate::wording::frozen;
 
 /// The program of one of a job's versions; 0 if that is no deployment.
 pub(crate) fn program_at(rows: &impl Read, job: &Job, version: u64) -> Result<u64, Fault> {
@@ -54,17 +55,13 @@ pub(crate) fn check_version(rows: &impl Read, job: &Job, spec: &JobSpec) -> Refu
     let program = program_of(spec);
     let why = match job.deployments.first() {
         Some(_) if program == 0 && program_at(rows, job, job.good_version)? != 0 => {
-            format!("job {name} is a deployment, and this version is none; first: cairn job stop --remove {name}")
+            frozen::job::must_stay_deployment(name)
         }
         Some(oldest)
             if job.deployments.len() >= JOB_DEPLOYMENTS_MAX
                 && job.deployments.iter().all(|it| it.program != program) =>
         {
-            format!(
-                "job {name} keeps {JOB_DEPLOYMENTS_MAX} versions for their runs, which is the limit; wait for the runs \
-                 of one, or give them up: cairn deployment remove {} --force",
-                oldest.id
-            )
+            frozen::job::too_many_deployments(name, JOB_DEPLOYMENTS_MAX, oldest.id)
         }
         _ => return Ok(Ok(())),
     };

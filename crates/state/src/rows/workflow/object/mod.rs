@@ -22,6 +22,7 @@ pub(crate) use self::names::first_of as first_name_of;
 pub use self::results::find_invocation;
 pub(crate) use self::results::{each_result, has_old_results};
 pub use self::store::{each_object, get_object, state_page};
+use crate::wording::frozen;
 
 /// The workflow that invokers serve, in place of the services of deployments.
 pub(crate) const DEPLOYED: &str = "*";
@@ -31,7 +32,7 @@ pub(crate) const CANCELLED: u32 = 409;
 /// The failure code of a call that has exceeded a limit: Content Too Large.
 pub const OVER_LIMIT: u32 = 413;
 /// The failure of a second call of a workflow, as the SDKs' users know it.
-pub const ALREADY_INVOKED: &str = "the workflow method was already invoked";
+pub const ALREADY_INVOKED: &str = frozen::object::ALREADY_INVOKED;
 
 pub(crate) type Refusable<T> = Result<Result<T, Reject>, Fault>;
 
@@ -54,9 +55,9 @@ pub(crate) fn is_call(run: &Run) -> bool {
 pub fn permission_to_call(target: &v1::HandlerName, service: Option<&v1::DurableService>) -> String {
     let path = String::from_utf8_lossy(&workflow::path(&target.service, &target.key)).into_owned();
     match service.and_then(|service| handler_of(service, &target.handler).ok()).map(|handler| handler.access()) {
-        Some(v1::HandlerAccess::Main) => format!("write permission for the key {path}"),
-        _ if target.key.is_empty() => format!("write permission for the prefix {path}"),
-        _ => format!("write permission for the prefix {path}/"),
+        Some(v1::HandlerAccess::Main) => frozen::object::write_key_permission(&path),
+        _ if target.key.is_empty() => frozen::object::write_service_permission(&path),
+        _ => frozen::object::write_object_permission(&path),
     }
 }
 
