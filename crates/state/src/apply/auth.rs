@@ -1,14 +1,4 @@
-//! Users, roles and permissions, compatible with etcd (etcd's documentation, "Role-based access control").
-//!
-//! ```text
-//!   user ──has──► roles ──each──► permissions: read, write, or both, of the keys of a range
-//!                          └─► in namespaces: view, deploy, exec
-//!   a user that has the role root may do everything
-//!   a token or an attempt has one role; see `principal`
-//! ```
-//!
-//! A command carries its user's name, and the state machine authorizes it during apply. All members therefore decide
-//! alike, even if permissions changed while the command was in flight. An unknown user has no permissions.
+//! Commands that add, change and delete [users and roles](crate::rows::auth).
 
 use cairn_model::error::{AuthReject, Fault, Reject};
 use cairn_model::ids::LeaseId;

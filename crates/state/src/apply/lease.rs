@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A lease expires by cluster time, which stands still without a leader. A new term gives it a grace period of up to
-//! [`LEASE_GRACE`], so that its holder can find the new leader. The expiry time is in the state, so a leader change
+//! `LEASE_GRACE`, so that its holder can find the new leader. The expiry time is in the state, so a leader change
 //! does not restart the TTL.
 //!
 //! A renewal in the log also commits a *reserve*: a later end, up to which the leader acknowledges further renewals from

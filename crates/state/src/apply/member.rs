@@ -13,7 +13,7 @@
 //! ```
 //!
 //! A member's address can change until it is removed. Workers are members too, so that all nodes share one id counter
-//! and one procedure to join, leave and change address. Only [servers](is_server) take part in Raft.
+//! and one procedure to join, leave and change address. Only voters and learners take part in Raft.
 
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A worker runs tasks under a lease. By the worker's clock, the lease ends [`WORKER_LEASE`] after the last renewal was
-//! *sent*. The cluster counts from that renewal's *timestamp*, which is later, and adds [`WORKER_LEASE_MARGIN`]. A
+//! *sent*. The cluster counts from that renewal's *timestamp*, which is later, and adds `WORKER_LEASE_MARGIN`. A
 //! worker has therefore killed its tasks before they are reassigned.
 //!
 //! A worker that keeps its tasks across a restart gets a longer lease, and extends their deadlines to match. After the

@@ -98,7 +98,7 @@ impl Namespace {
         Self { name: name.into(), drivers: DRIVERS.map(String::from).into(), ..Self::default() }
     }
 
-    /// Its settings in one line.
+    /// Its settings in one line. The audit log stores this text, so a change needs a new format.
     #[doc(hidden)]
     pub fn describe(&self) -> String {
         let limits =

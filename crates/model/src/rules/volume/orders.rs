@@ -10,6 +10,7 @@ use crate::rules::task;
 
 impl VolumeOrder {
     /// What the order does, as the rest of "has yet to …".
+    /// The state stores this text, so it must not change.
     #[doc(hidden)]
     pub fn describe(&self) -> String {
         let name = &self.snapshot;

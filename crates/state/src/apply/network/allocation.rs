@@ -24,7 +24,7 @@ use crate::rows::network::{find, not_found};
 use crate::rows::{member, namespace, vm};
 use crate::wording::frozen;
 
-/// Gives a job the address that [`check_put`] has chosen.
+/// Gives a job the address that [`check_put`](crate::rows::network::allocation::check_put) has chosen.
 pub(crate) fn take(apply: &mut Apply<'_>, spec: &JobSpec, address: Ipv4Addr) -> Result<(), Fault> {
     let Some(mut network) = find(&apply.rows, network_of(spec))? else { return Ok(()) };
     network.allocations.push(Allocation { address: address.into(), job: spec.name.clone(), ..Allocation::default() });

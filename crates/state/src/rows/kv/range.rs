@@ -39,8 +39,10 @@ impl<R: Read> Store<'_, R> {
         if range.sort_target() == SortTarget::Value {
             sort(&mut kvs, range, |row| row.value.clone());
             kvs.truncate(wanted(range).0);
-            for row in kvs.iter_mut().filter(|_| range.keys_only) {
-                row.value = Bytes::new();
+            if range.keys_only {
+                for row in &mut kvs {
+                    row.value = Bytes::new();
+                }
             }
         }
         Ok(RangeResponse { header: header(self.revision()), kvs, more, count: signed(count as u64) })

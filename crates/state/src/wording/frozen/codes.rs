@@ -1,4 +1,4 @@
-//! What formats 1 to 8 store in place of a code. It shares nothing with the texts that are shown, so those can change.
+//! What formats 1 to 8 store in place of a code. It repeats the texts that are shown, so that those can change.
 
 use cairn_model::limits::RUN_ERROR_BYTES_MAX;
 use cairn_model::proto::v1::exit::Reason;

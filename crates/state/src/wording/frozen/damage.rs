@@ -37,11 +37,11 @@ pub(crate) fn job_row_lost(named_in: impl Debug) -> String {
 
 pub(crate) fn journal_incomplete(
     entries: impl Display,
-    other_entries: impl Display,
+    all_entries: impl Display,
     bytes: impl Display,
-    other_bytes: impl Display,
+    all_bytes: impl Display,
 ) -> String {
-    format!("its journal has {entries} of {other_entries} entries, and {bytes} of {other_bytes} bytes")
+    format!("its journal has {entries} of {all_entries} entries, and {bytes} of {all_bytes} bytes")
 }
 
 pub(crate) fn listed_without_attempt(task: impl Display) -> String {

@@ -3,7 +3,8 @@
 //! They are in rows, in cached replies and in journals, so a member with other words computes another digest and
 //! stops. Released clients also recognise some by their text (`cairn_model::error_text`). `tests/released` replays them.
 //!
-//! To improve a refusal, give it a code in [`super::refusals`], and have [`refusal`] call its sentence.
+//! To improve a refusal, give it a code in [`super::refusals`], and have [`refusal`] call its sentence. If
+//! `error_text::Cause` recognises the sentence, it must recognise the code too: a run waits or fails by that cause.
 
 pub(crate) mod access;
 pub(crate) mod audit;

@@ -21,8 +21,8 @@ pub(crate) fn actor_node(node: impl Display) -> String {
     format!("the actor node {node}")
 }
 
-pub(crate) fn deployment(to: impl Display) -> String {
-    format!("deployment {to}")
+pub(crate) fn deployment(id: impl Display) -> String {
+    format!("deployment {id}")
 }
 
 pub(crate) fn handler(name: impl Debug, service: impl Display) -> String {

@@ -44,22 +44,20 @@ pub(crate) fn journal_nearly_full(workflow: impl Display, id: impl Display, entr
 }
 
 pub(crate) fn journal_size(
-    other_entries: impl Display,
-    other_bytes: impl Display,
+    used_entries: impl Display,
+    used_bytes: impl Display,
     entries: impl Display,
     bytes: impl Display,
 ) -> String {
-    format!("{other_entries} entries and {other_bytes} bytes, at most {entries} and {bytes}")
+    format!("{used_entries} entries and {used_bytes} bytes, at most {entries} and {bytes}")
 }
 
 pub(crate) fn no_more_signals(what: impl Display, bytes: impl Display) -> String {
     format!("{what}, {bytes} bytes; {NO_MORE_SIGNALS}")
 }
 
-pub(crate) fn no_such_step(name: impl Display, other_name: impl Debug, next: impl Display) -> String {
-    format!(
-        "{name} has recorded no step {other_name:?}; its history has the names, and the next call has number {next}"
-    )
+pub(crate) fn no_such_step(name: impl Display, step: impl Debug, next: impl Display) -> String {
+    format!("{name} has recorded no step {step:?}; its history has the names, and the next call has number {next}")
 }
 
 pub(crate) fn not_ended(workflow: impl Display, id: impl Display) -> String {
@@ -89,11 +87,11 @@ pub(crate) fn signal_key_reused(workflow: impl Display, id: impl Display, idempo
 pub(crate) fn step_ambiguous(
     name: impl Display,
     count: impl Display,
-    other_name: impl Debug,
+    step: impl Debug,
     first: impl Display,
     last: impl Display,
 ) -> String {
-    format!("{name} has {count} calls {other_name:?}, from number {first} to {last}; name one by its number")
+    format!("{name} has {count} calls {step:?}, from number {first} to {last}; name one by its number")
 }
 
 pub(crate) fn then_retry(reject: impl Display) -> String {

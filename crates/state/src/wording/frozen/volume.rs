@@ -107,8 +107,8 @@ pub(crate) fn moving_to(to: impl Display) -> String {
     format!("its volume is being moved to worker {to}")
 }
 
-pub(crate) fn no_answer(home: impl Display) -> String {
-    format!("worker {home} does not answer")
+pub(crate) fn no_answer(worker: impl Display) -> String {
+    format!("worker {worker} does not answer")
 }
 
 pub(crate) fn no_copy_with_disk(wanted: impl Display) -> String {

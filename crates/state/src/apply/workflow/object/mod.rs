@@ -4,7 +4,7 @@
 //!   invoke ──► delayed ──► queued behind its object's exclusive calls ──► admitted, as any run ──► ended
 //! ```
 //!
-//! Nothing here knows Restate's protocol. Rust hosts and members' invokers send the same [`Operation`](v1::Operation)s.
+//! Nothing here knows Restate's protocol. Rust hosts and members' invokers send the same `Operation`s.
 //!
 //! | file | owns |
 //! |---|---|
