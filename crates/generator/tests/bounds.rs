@@ -95,3 +95,23 @@ fn format_7_stores_no_field_that_released_members_drop() {
     };
     assert_eq!([7, NEWEST].map(|format| digest(format, 0) == digest(format, 1_000)), [true, false]);
 }
+
+#[test]
+fn a_name_with_a_zero_byte_is_not_taken_for_another() {
+    let task = Some(TaskSpec { command: vec!["true".into()], ..Default::default() });
+    let spec =
+        JobSpec { name: "web".into(), steps: vec![JobStep { task, ..Default::default() }], ..Default::default() };
+    let mut world = World::new(&[], 8);
+    let put = world.execute(Kind::PutJob(PutJob { spec: Some(spec), ..Default::default() }));
+    assert!(matches!(put, reply::Kind::PutJob(_)), "{put:?}");
+
+    let restart = Kind::ControlJob(ControlJob { name: "web\0".into(), verb: control_job::Verb::Restart.into() });
+    assert!(cairn_state::command::check_kind(&restart).is_err());
+    // A member of version 0.4 may have put it into the log.
+    let kind = Some(rejection::Kind::NotFound("job web\0".into()));
+    assert_eq!(world.execute(restart), reply::Kind::Rejection(Rejection { kind, detail: None }));
+    assert_eq!(world.findings(), Vec::<String>::new());
+
+    let asked = ListEvents { job: "web\0".into(), ..Default::default() };
+    assert_eq!(cairn_state::event::list(&world.view().1, &asked).unwrap().events, []);
+}

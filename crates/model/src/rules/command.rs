@@ -9,7 +9,9 @@ use super::{
 use crate::error::{AuthReject, KvReject, Reject};
 use crate::executor;
 use crate::ids::{LeaseId, NodeId, Seq, SessionId, Token};
-use crate::limits::{COMMAND_BYTES_MAX, RUN_COMMAND_BYTES_MAX, RUN_VALUE_BYTES_MAX, TXN_OPERATIONS_CEILING};
+use crate::limits::{
+    COMMAND_BYTES_MAX, REFUSAL_BYTES_MIN, RUN_COMMAND_BYTES_MAX, RUN_VALUE_BYTES_MAX, TXN_OPERATIONS_CEILING,
+};
 use crate::proto::v1::{self, command, rejection};
 use crate::rules::damage;
 
@@ -98,15 +100,24 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::OrderVolume(it) if it.order.as_ref().is_some_and(|order| order.is_of_drain) => {
             Err(Reject::Invalid { field: "is_of_drain".into(), why: "only the leader sets this".into() })
         }
-        command::Kind::OrderVolume(order) => volume::check_order(order),
+        command::Kind::OrderVolume(order) => volume::check_order(order).and(check_job_reference(&order.job)),
         command::Kind::ReportVolumes(report) => volume::check_report(report),
         command::Kind::ReportAway(report) => service::check_away(report),
         command::Kind::Repair(repair) => damage::check(repair).map(drop),
         command::Kind::ReserveBlob(blob) => super::namespace::quota::check_blob(blob),
         command::Kind::ChangeNetwork(change) => network::check(change),
-        command::Kind::DecideCopy(_) | command::Kind::DeleteVolume(_) | command::Kind::ControlJob(_) => Ok(()),
-        command::Kind::RevertJob(_) => Ok(()),
+        command::Kind::DecideCopy(_) | command::Kind::DeleteVolume(_) => Ok(()),
+        command::Kind::ControlJob(control) => check_job_reference(&control.name),
+        command::Kind::RevertJob(revert) => check_job_reference(&revert.name),
     }
+}
+
+/// No job has a zero byte in its name. Members of version 0.4 stop at such a name, so it must not reach the log.
+fn check_job_reference(name: &str) -> Result<(), Reject> {
+    if name.contains('\0') {
+        return Err(Reject::NotFound(format!("job {:?}", task::cut(name, REFUSAL_BYTES_MIN))));
+    }
+    Ok(())
 }
 
 fn check_of_batch(command: &v1::Command) -> Result<(), Reject> {

@@ -165,6 +165,10 @@ impl<const TAG: u8> Encode for Part<'_, TAG> {
         self.0.encode(bytes, false);
         bytes.push(TAG);
     }
+
+    fn has_terminator(&self) -> bool {
+        self.0.has_terminator()
+    }
 }
 
 impl<'a, const TAG: u8> Decode<'a> for Part<'a, TAG> {

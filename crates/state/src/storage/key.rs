@@ -17,6 +17,11 @@ pub type KeyBytes = SmallVec<[u8; 64]>;
 pub trait Encode {
     /// Appends the field. `is_last` says that no other field follows it.
     fn encode(&self, bytes: &mut KeyBytes, is_last: bool);
+
+    /// Whether a text in it has a zero byte. No key begins with such a field, although a key's bytes may.
+    fn has_terminator(&self) -> bool {
+        false
+    }
 }
 
 /// A key, or a field of one, that can be read. It may borrow from the stored bytes.
@@ -67,6 +72,10 @@ macro_rules! key {
                         left -= 1;
                         Encode::encode(&self.$field, bytes, is_last && left == 0);
                     )+
+                }
+
+                fn has_terminator(&self) -> bool {
+                    $(self.$field.has_terminator())||+
                 }
             }
 
@@ -143,6 +152,10 @@ impl Encode for &[u8] {
             bytes.push(0);
         }
     }
+
+    fn has_terminator(&self) -> bool {
+        self.contains(&0)
+    }
 }
 
 impl<'a> Decode<'a> for &'a [u8] {
@@ -164,6 +177,10 @@ impl Key for &'static str {
 impl Encode for &str {
     fn encode(&self, bytes: &mut KeyBytes, is_last: bool) {
         self.as_bytes().encode(bytes, is_last);
+    }
+
+    fn has_terminator(&self) -> bool {
+        self.as_bytes().has_terminator()
     }
 }
 

@@ -10,7 +10,7 @@ use std::ops::{Bound, ControlFlow};
 use cairn_model::error::Fault;
 use cairn_model::table::{KeyRange, Read, prefix_range};
 
-use super::key::{Compound, Decode, Key, KeyBytes};
+use super::key::{Compound, Decode, Encode, Key, KeyBytes};
 use super::rows::Rows;
 use super::typed::{Slot, TableOf, undecodable};
 use super::value::Codec;
@@ -39,6 +39,10 @@ impl<K: Key, V: Codec> TableOf<K, V> {
     where
         K: Compound,
     {
+        // A caller may ask for any name. The bytes of "web\0" would select the rows of "web", whose numbers begin with zeros.
+        if first.has_terminator() {
+            return Range { kind: self, bounds: (Bound::Unbounded, Bound::Excluded(Vec::new())) };
+        }
         Range { kind: self, bounds: prefix_range(&self.encode(&first, false)) }
     }
 
