@@ -61,6 +61,8 @@ pub const FOLDERS: u32 = 8;
 pub const WORDING: u32 = 8;
 /// The first format that stores events and refusals as codes with fields.
 pub const CODES: u32 = 9;
+/// The first format in which the key of a run that a job starts does not depend on the order of its entry's writes.
+pub const STABLE_RUN_KEYS: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -57,7 +57,8 @@ pub(crate) fn worker_title(apply: &Apply<'_>, id: NodeId) -> Result<WorkerTitle,
 
 /// Writes the events of an entry at its end, and keeps only the newest of each job. No command reads events.
 ///
-/// The rows are then the same as if this were done after each event, as members of earlier versions do.
+/// Version 0.3 writes each event at once. That gives the same rows, but another digest in the middle of the entry, from
+/// which formats 7 and 8 derive the key of a job's run (`docs/internals/released-logs.md`).
 pub(crate) fn write_new(apply: &mut Apply<'_>) -> Result<(), Fault> {
     let events = std::mem::take(&mut apply.new_events);
     let mut unwritten = BTreeMap::<&str, usize>::new();

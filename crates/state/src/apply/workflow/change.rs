@@ -7,6 +7,7 @@ use cairn_model::proto::v1::change_run::Change;
 use cairn_model::proto::v1::{
     ChangeRun, ChangeRunReply, NamespacePermission, Run, RunEntry, RunJob, RunState, StepWorkflow, run_entry,
 };
+use cairn_model::rules::format;
 
 use super::run::{append, is_durable, put};
 use super::{cancel, host, object, pause, reset, retention, settings, signal};
@@ -121,7 +122,9 @@ pub(crate) fn start_for_job(
 ) -> Result<Result<(), Reject>, Fault> {
     // Apply draws no random numbers. The time makes the key unique, also after a restore.
     let now = calendar::now(&apply.head).unwrap_or_default().0;
-    let seed = format!("{}/{id} {now} {}", step.name, apply.rows.digest());
+    // Earlier formats take the digest in the middle of the entry, where it depends on the order of all writes.
+    let digest = if apply.has(format::STABLE_RUN_KEYS) { apply.head.rows_digest } else { apply.rows.digest() };
+    let seed = format!("{}/{id} {now} {digest}", step.name);
     let key = xxhash_rust::xxh3::xxh3_128(seed.as_bytes()).to_be_bytes().to_vec().into();
     let new = Run { workflow: step.name.clone(), id: id.into(), key, job: Some(job), ..Run::default() };
     Ok(start(apply, new, step.input.as_bytes())?.map(drop))
