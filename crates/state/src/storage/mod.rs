@@ -29,7 +29,8 @@ use cairn_model::error::{Context, Fault};
 use cairn_model::table::TABLES as EVERY_TABLE;
 use cairn_model::table::{EachRow, KeyRange, Read, Table};
 use redb::ReadableTable;
-use xxhash_rust::xxh3::Xxh3;
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 pub use self::key::Key;
 pub(crate) use self::key::{Compound, Decode, Encode, KeyBytes, key};
@@ -76,11 +77,19 @@ fn scan_rows(
 
 /// The hash of one row. It includes the key's length, so that different rows never hash the same bytes.
 pub fn row_digest(table: Table, key: &[u8], value: &[u8]) -> u64 {
+    let parts = [&[table as u8][..], &(key.len() as u64).to_le_bytes(), key, value];
+    // Both ways give the same hash. Copying a small row costs less than setting up the streaming hasher.
+    let mut small = SmallVec::<[u8; 1024]>::new();
+    if parts.iter().map(|part| part.len()).sum::<usize>() <= small.inline_size() {
+        for part in parts {
+            small.extend_from_slice(part);
+        }
+        return xxh3_64(&small);
+    }
     let mut hash = Xxh3::new();
-    hash.update(&[table as u8]);
-    hash.update(&(key.len() as u64).to_le_bytes());
-    hash.update(key);
-    hash.update(value);
+    for part in parts {
+        hash.update(part);
+    }
     hash.digest()
 }
 
