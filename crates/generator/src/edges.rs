@@ -92,6 +92,8 @@ fn distort_value(draw: &Draw<'_>, value: &mut Value) {
         Value::I32(it) => *it = draw.pick(&NUMBERS) as i32,
         Value::EnumNumber(it) => *it = draw.below(12) as i32 - 1,
         Value::F64(it) => *it = draw.pick(&[f64::NAN, f64::INFINITY, -0.0]),
+        // A name that exists, with a separator of keys behind it.
+        Value::String(it) if draw.one_in(4) => it.push(draw.pick(&['\0', '/', ':'])),
         Value::String(it) => *it = text(),
         Value::Bytes(it) => *it = text().into(),
         Value::F32(_) | Value::Map(_) => unreachable!("no command has such a field"),

@@ -92,11 +92,13 @@ fn commands_keep_every_invariant() {
 
 #[test]
 fn an_upgrade_keeps_every_invariant() {
-    for_seeds(30, 6, |world| {
-        run_checked(world, 150);
-        upgrade(world);
-        run_checked(world, 150);
-    });
+    for format in [6, NEWEST - 1] {
+        for_seeds(30, format, |world| {
+            run_checked(world, 150);
+            upgrade(world);
+            run_checked(world, 150);
+        });
+    }
 }
 
 #[test]
