@@ -14,6 +14,7 @@ use cairn_model::error::Fault;
 use cairn_model::executor::{Abort, CommandExecutor, Rows};
 use cairn_model::ids::{Index, Term};
 use cairn_model::io::MemoryDisk;
+use cairn_model::proto::v1::{Rejection, Reply, rejection, reply};
 use cairn_model::table::{Read as _, TABLES, prefix_range};
 use cairn_model::time::ClusterTime;
 use cairn_state::executor::Registry;
@@ -143,7 +144,27 @@ impl Input {
             }
         };
         let entry = Entry { index: Index(applied.0 + 1), term, body };
-        Ok(state.apply(&[entry])?.remove(0).replies)
+        let mut replies = state.apply(&[entry])?.remove(0).replies;
+        for encoded in &mut replies {
+            let mut reply = Reply::decode(encoded.clone()).unwrap();
+            if remove_wording(&mut reply) {
+                *encoded = reply.encode_to_vec().into();
+            }
+        }
+        Ok(replies)
+    }
+}
+
+/// Removes the texts of coded refusals, which any version may change. Returns whether there was one.
+fn remove_wording(reply: &mut Reply) -> bool {
+    match &mut reply.kind {
+        Some(reply::Kind::Rejection(Rejection { kind: Some(kind), detail: Some(_) })) => {
+            if let rejection::Kind::NotFound(text) | rejection::Kind::Conflict(text) = kind {
+                text.clear();
+            }
+            true
+        }
+        _ => false,
     }
 }
 
