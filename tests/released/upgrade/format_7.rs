@@ -138,7 +138,7 @@ fn an_executor_applies_commands_through_a_rolling_upgrade() {
             assert_eq!(bank.ask("transfer savings rent 1"), savings.to_string());
         }
     }
-    until("the format is raised", || banks[0].status()["format"].as_u64().unwrap() > 7);
+    until("the format is raised", || banks[0].status()["format"] == cairn_state::format::NEWEST);
     assert_eq!(banks[0].ask("transfer savings rent 1"), "90");
     for bank in &mut banks {
         assert_eq!(bank.ask("balances"), r#"{"rent": 10, "savings": 90}"#);
