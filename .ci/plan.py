@@ -42,7 +42,10 @@ def main() -> None:
     os.chdir(ROOT)
 
     crates = read_crates()
-    rules: list[Rule] = tomllib.loads(Path(".ci/paths.toml").read_text())["rule"]
+    try:
+        rules: list[Rule] = tomllib.loads(Path(".ci/paths.toml").read_text()).get("rule", [])
+    except tomllib.TOMLDecodeError as malformed:
+        sys.exit(f"error: .ci/paths.toml: {malformed}")
     names = read_names(crates)
     listed = git_paths("ls-files", "--cached", "--others", "--exclude-standard")
     files = [path for path in listed if Path(path).exists()]
