@@ -8,7 +8,10 @@ macro_rules! codes {
     (
         $(#[$doc:meta])*
         enum $name:ident, $(#[$class_doc:meta])* fn $class_of:ident() -> $class_type:ty;
-        $($variant:ident { $($field:ident: $type:ty),* } = $code:literal, $class:expr => $text:expr;)*
+        $(
+            $(#[doc = $note:literal])?
+            $variant:ident { $($field:ident: $type:ty),* } = $code:literal, $class:expr => $text:expr;
+        )*
     ) => {
         $(#[$doc])*
         #[derive(serde::Serialize)]
@@ -19,6 +22,11 @@ macro_rules! codes {
 
         #[allow(unused_variables)] // a class or a text need not use every field
         impl<'a> $name<'a> {
+            /// The code, the class, the fields and the comment of each entry, as they are written.
+            #[cfg(test)]
+            pub(super) const ENTRIES: &'static [[&'static str; 4]] =
+                &[$([$code, stringify!($class), stringify!($($field),*), concat!($($note)?)]),*];
+
             $(#[$class_doc])*
             fn $class_of(&self) -> $class_type {
                 match self {

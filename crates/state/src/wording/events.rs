@@ -9,7 +9,7 @@ use super::fields::{ExitFacts, OrderFacts, PortFacts, TaskTitle, WorkerTitle};
 use super::frozen;
 
 codes! {
-    /// What an event says. A `reason` is text that came with a command, such as a worker's report.
+    /// What an event says. `docs/reference/events.md` is generated from these entries and their comments.
     enum EventDetail,
     /// The word by which clients filter events. It is stored, and several codes may share one.
     fn kind() -> &'static str;
@@ -21,12 +21,14 @@ codes! {
         => format!("worker {worker} has registered again");
     WorkerStopped { worker: WorkerTitle } = "worker_stopped", "worker stopped"
         => format!("worker {worker} has shut down");
+    /// `silent_s` counts the seconds since its last renewal.
     WorkerLost { worker: WorkerTitle, silent_s: u64 } = "worker_lost", "worker lost"
         => format!("worker {worker} has not renewed its lease for {silent_s} s");
     TaskPreempted { task: TaskTitle<'a>, worker: WorkerTitle, by: TaskTitle<'a> } = "task_preempted", "preempted"
         => format!("{task} on worker {worker} is stopped for {by}, whose priority is higher");
 
     // Jobs.
+    /// A user has put, started or reverted the job. A rollback has only `version_rolled_back`.
     VersionActivated { version: u64 } = "version_activated", "put" => format!("version {version} is current");
     JobStopped {} = "job_stopped", "stopped" => "nothing runs until the job is started again".into();
     JobRemoved {} = "job_removed", "removed" => "the job and its runs are forgotten".into();
@@ -35,16 +37,20 @@ codes! {
     JobResumed {} = "job_resumed", "resumed" => "the job goes on".into();
 
     // The runs of jobs.
-    RunStarted { run: u64 } = "run_started", "began" => format!("run {run}");
-    RunSucceeded { run: u64 } = "run_succeeded", "succeeded" => format!("run {run}");
-    RunFailed { run: u64, steps: Vec<&'a str> } = "run_failed", "failed" => run_with_steps(*run, steps);
-    RunStopped { run: u64, steps: Vec<&'a str> } = "run_stopped", "stopped" => run_with_steps(*run, steps);
-    RunSuperseded { run: u64, version: u64 } = "run_superseded", "superseded"
+    JobRunStarted { run: u64 } = "job_run_started", "began" => format!("run {run}");
+    JobRunSucceeded { run: u64 } = "job_run_succeeded", "succeeded" => format!("run {run}");
+    /// `steps` names the steps that failed or were stopped.
+    JobRunFailed { run: u64, steps: Vec<&'a str> } = "job_run_failed", "failed"
+        => run_with_steps(*run, steps);
+    JobRunStopped { run: u64, steps: Vec<&'a str> } = "job_run_stopped", "stopped"
+        => run_with_steps(*run, steps);
+    JobRunSuperseded { run: u64, version: u64 } = "job_run_superseded", "superseded"
         => format!("run {run} of version {version} was still waiting for a worker");
-    RunSkippedForOverlap { live_run: u64 } = "run_skipped_for_overlap", "skipped"
+    JobRunSkippedForOverlap { live_run: u64 } = "job_run_skipped_for_overlap", "skipped"
         => format!("run {live_run} has not ended when the next was due");
-    RunSkippedAtLimit { live_runs: u64 } = "run_skipped_at_limit", "skipped"
+    JobRunSkippedAtLimit { live_runs: u64 } = "job_run_skipped_at_limit", "skipped"
         => format!("{live_runs} runs have not ended");
+    /// The start of a step's workflow was refused.
     StepNotStarted { run: u64, reason: &'a str } = "step_not_started", "not started" => format!("run {run}: {reason}");
 
     // Rollouts.
@@ -57,14 +63,17 @@ codes! {
         => format!("version {version} replaces all instances");
     VersionHealthy { version: u64 } = "version_healthy", "good"
         => format!("version {version} is healthy on all instances");
+    /// `version` is the new current version, a copy of `to`.
     VersionReverted { version: u64, from: u64, to: u64 } = "version_reverted", "reverted"
         => format!("version {version} is current: reverted from version {from} to {to}");
+    /// `version` is the new current version, a copy of `to`.
     VersionRolledBack { version: u64, from: u64, to: u64, reason: &'a str } = "version_rolled_back", "went back"
         => format!("version {version} is current: rolled back from version {from} to {to}: {reason}");
     RolloutHalted { reason: &'a str } = "rollout_halted", "halted" => reason.to_string();
     RolloutBlocked { reason: &'a str } = "rollout_blocked", "blocked" => reason.to_string();
     PreparationStarted { task: &'a str } = "preparation_started", "preparing"
         => format!("{task} fetches the files of an instance before its predecessor is stopped");
+    /// The hook is `update.before`.
     HookStarted { job: &'a str, version: u64 } = "hook_started", "before"
         => format!("{job}/before runs for version {version}");
     HookSucceeded { job: &'a str } = "hook_succeeded", "before" => format!("{job}/before has succeeded");
@@ -91,10 +100,12 @@ codes! {
         => format!("{instance} is replaced on a better worker");
     InstanceRetired { instance: &'a str } = "instance_retired", "retired"
         => format!("{instance} has no address any more, and is stopped soon");
+    /// It has no address, and serves the runs of an old deployment.
     InstanceKeptForRuns { instance: &'a str } = "instance_kept_for_runs", "retired"
         => format!("{instance} has no address any more, and is stopped when no run needs it");
     InstanceStopped { instance: &'a str, worker: WorkerTitle, exit: ExitFacts<'a> } = "instance_stopped", "stopped"
         => format!("{instance} on worker {worker}: {exit}");
+    /// An attempt has ended, although no stop was requested.
     InstanceEnded { instance: &'a str, worker: WorkerTitle, exit: ExitFacts<'a> } = "instance_ended", "ended"
         => format!("{instance} on worker {worker}: {exit}");
     TemplateFailed { instance: &'a str, reason: &'a str } = "template_failed", "template failed"
@@ -103,6 +114,7 @@ codes! {
         => format!("{instance} is to be replaced");
 
     // Volumes.
+    /// `home` is a worker's id.
     VolumeAdopted { volume: &'a str, generation: u64, home: u64 } = "volume_adopted", "adopted"
         => format!("the volume {volume} of generation {generation} on worker {home}");
     VolumeDeleted { volume: &'a str, instance: &'a str } = "volume_deleted", "volume deleted"
@@ -112,11 +124,13 @@ codes! {
         => format!("{order}: {reason}");
 
     // Workflows and deployments.
+    /// `services` has their names, separated by commas.
     DeploymentRegistered { version: u64, deployment: u32, services: &'a str }
         = "deployment_registered", "registered"
         => format!("version {version} is deployment {deployment}, with {services}");
     DeploymentUnregistered { version: u64, deployment: u32 } = "deployment_unregistered", "unregistered"
         => format!("version {version} (deployment {deployment}) gets no more calls");
+    /// After `is_last_reported`, further failures in that minute get no event.
     WorkflowRunFailed { workflow: &'a str, id: &'a str, is_last_reported: bool } = "workflow_run_failed", "run failed"
         => run_failure(workflow, id, *is_last_reported);
 }

@@ -50,8 +50,8 @@ pub(crate) struct PortFacts<'a> {
 /// How an attempt has ended.
 #[derive(Deserialize, Serialize)]
 pub(crate) struct ExitFacts<'a> {
-    /// The protobuf name of a [`Reason`].
-    reason: &'a str,
+    /// The [`short_name`] of a [`Reason`].
+    reason: String,
     pub(super) status: Option<i32>,
     pub(super) signal: Option<i32>,
     pub(super) message: &'a str,
@@ -59,11 +59,12 @@ pub(crate) struct ExitFacts<'a> {
 
 impl<'a> ExitFacts<'a> {
     pub(crate) fn of(exit: &'a Exit) -> Self {
-        Self { reason: exit.reason().as_str_name(), status: exit.code, signal: exit.signal, message: &exit.message }
+        let reason = short_name(exit.reason().as_str_name());
+        Self { reason, status: exit.code, signal: exit.signal, message: &exit.message }
     }
 
     pub(super) fn reason(&self) -> Reason {
-        Reason::from_str_name(self.reason).unwrap_or_default()
+        Reason::from_str_name(&format!("REASON_{}", self.reason.to_ascii_uppercase())).unwrap_or_default()
     }
 }
 
@@ -90,20 +91,27 @@ impl fmt::Display for ExitFacts<'_> {
 pub(crate) struct OrderFacts<'a> {
     /// The instance whose volume a client has given the order for. A VM's job names it already.
     pub(super) instance: Option<String>,
-    /// The protobuf name of a [`Verb`].
-    verb: &'a str,
-    snapshot: &'a str,
-    to_worker: u64,
+    /// The [`short_name`] of a [`Verb`].
+    verb: String,
+    #[serde(borrow)]
+    snapshot: Option<&'a str>,
+    to_worker: Option<u64>,
 }
 
 impl<'a> OrderFacts<'a> {
     pub(crate) fn of(order: &'a VolumeOrder, instance: Option<String>) -> Self {
-        Self { instance, verb: order.verb().as_str_name(), snapshot: &order.snapshot, to_worker: order.to }
+        Self {
+            instance,
+            verb: short_name(order.verb().as_str_name()),
+            snapshot: if order.snapshot.is_empty() { None } else { Some(&order.snapshot) },
+            to_worker: if order.to == 0 { None } else { Some(order.to) },
+        }
     }
 
     pub(super) fn order(&self) -> VolumeOrder {
-        let verb = Verb::from_str_name(self.verb).unwrap_or_default().into();
-        VolumeOrder { verb, snapshot: self.snapshot.into(), to: self.to_worker, ..VolumeOrder::default() }
+        let verb = Verb::from_str_name(&format!("VERB_{}", self.verb.to_ascii_uppercase())).unwrap_or_default().into();
+        let snapshot = self.snapshot.unwrap_or_default().into();
+        VolumeOrder { verb, snapshot, to: self.to_worker.unwrap_or(0), ..VolumeOrder::default() }
     }
 }
 
@@ -114,4 +122,9 @@ impl fmt::Display for OrderFacts<'_> {
         }
         f.write_str(&self.order().describe())
     }
+}
+
+/// The name of a protobuf enum's value as users see it: `REASON_TIMED_OUT` is `timed_out`.
+fn short_name(name: &str) -> String {
+    name.split_once('_').unwrap_or_default().1.to_ascii_lowercase()
 }

@@ -46,7 +46,7 @@ pub(super) fn begin(
     let steps = spec.steps.iter().map(|step| RunStep { name: step.name.clone(), ..RunStep::default() }).collect();
     let mut run = JobRun { run: job.runs, version: job.version, moment_ms, began_ms, steps, ..JobRun::default() };
     run.set_phase(RunPhase::Running);
-    event::note_job(apply, &job.name, EventDetail::RunStarted { run: run.run })?;
+    event::note_job(apply, &job.name, EventDetail::JobRunStarted { run: run.run })?;
     go_on(apply, &job.name, spec, &mut run)?;
     write_run(apply, &job.name, &run)?;
     let numbers = numbers_of_job(&apply.rows, JOB_RUNS, &job.name)?;
@@ -111,9 +111,9 @@ fn go_on(apply: &mut Apply<'_>, job: &str, spec: &JobSpec, run: &mut JobRun) -> 
         let failed = run.steps.iter().filter(|step| outcome(step) == Some(true) && !step.name.is_empty());
         let steps = failed.map(|step| &*step.name).collect();
         let detail = match phase {
-            RunPhase::Succeeded => EventDetail::RunSucceeded { run: run.run },
-            RunPhase::Stopped => EventDetail::RunStopped { run: run.run, steps },
-            _ => EventDetail::RunFailed { run: run.run, steps },
+            RunPhase::Succeeded => EventDetail::JobRunSucceeded { run: run.run },
+            RunPhase::Stopped => EventDetail::JobRunStopped { run: run.run, steps },
+            _ => EventDetail::JobRunFailed { run: run.run, steps },
         };
         event::note_job(apply, job, detail)?;
     }
@@ -190,7 +190,7 @@ pub(super) fn supersede(apply: &mut Apply<'_>, job: &str, version: u64) -> Resul
         }
         if !has_workflow && tasks.iter().flatten().all(is_unplaceable) {
             sometimes!("a run that fitted nowhere gave way to a newer version");
-            event::note_job(apply, job, EventDetail::RunSuperseded { run: run.run, version: run.version })?;
+            event::note_job(apply, job, EventDetail::JobRunSuperseded { run: run.run, version: run.version })?;
             stop(apply, job, &run)?;
         }
     }
@@ -283,13 +283,13 @@ pub(crate) fn start_run(apply: &mut Apply<'_>, start: &v1::StartJobRun) -> Resul
     if !spec.overlap
         && let Some(run) = live(&apply.rows, &job.name)?.first()
     {
-        event::note_job(apply, &job.name, EventDetail::RunSkippedForOverlap { live_run: run.run })?;
+        event::note_job(apply, &job.name, EventDetail::JobRunSkippedForOverlap { live_run: run.run })?;
         return Ok(0);
     }
     match begin(apply, &mut job, &spec, start.moment_ms)? {
         Some(run) => Ok(run),
         None => {
-            event::note_job(apply, &job.name, EventDetail::RunSkippedAtLimit { live_runs: JOB_RUNS_KEPT })?;
+            event::note_job(apply, &job.name, EventDetail::JobRunSkippedAtLimit { live_runs: JOB_RUNS_KEPT })?;
             Ok(0)
         }
     }

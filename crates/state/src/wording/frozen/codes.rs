@@ -41,15 +41,17 @@ pub(crate) fn event(detail: &EventDetail<'_>, format: u32) -> Option<String> {
         EventDetail::UpdatesPaused {} => "no update goes on until the job is resumed".into(),
         EventDetail::SchedulePaused {} => "no scheduled run begins until the job is resumed".into(),
         EventDetail::JobResumed {} => "the job goes on".into(),
-        EventDetail::RunStarted { run } => format!("run {run}"),
-        EventDetail::RunSucceeded { run } => format!("run {run}"),
-        EventDetail::RunFailed { run, steps } => run_with_steps(*run, steps),
-        EventDetail::RunStopped { run, steps } => run_with_steps(*run, steps),
-        EventDetail::RunSuperseded { run, version } => {
+        EventDetail::JobRunStarted { run } => format!("run {run}"),
+        EventDetail::JobRunSucceeded { run } => format!("run {run}"),
+        EventDetail::JobRunFailed { run, steps } => run_with_steps(*run, steps),
+        EventDetail::JobRunStopped { run, steps } => run_with_steps(*run, steps),
+        EventDetail::JobRunSuperseded { run, version } => {
             format!("run {run} of version {version} was still waiting for a worker")
         }
-        EventDetail::RunSkippedForOverlap { live_run } => format!("run {live_run} has not ended when the next was due"),
-        EventDetail::RunSkippedAtLimit { live_runs } => format!("{live_runs} runs have not ended"),
+        EventDetail::JobRunSkippedForOverlap { live_run } => {
+            format!("run {live_run} has not ended when the next was due")
+        }
+        EventDetail::JobRunSkippedAtLimit { live_runs } => format!("{live_runs} runs have not ended"),
         EventDetail::StepNotStarted { run, reason } => format!("run {run}: {reason}"),
         EventDetail::RestartRequested {} => "all instances are replaced".into(),
         EventDetail::RebalanceRequested {} => "instances move if another worker ranks better".into(),
