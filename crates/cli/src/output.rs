@@ -94,8 +94,7 @@ pub(crate) fn one(output: Output, document: &Value, head: &[&str], row: &[String
 
 /// The lines of a table.
 pub(crate) fn columns(head: &[&str], rows: &[Vec<impl AsRef<[u8]>>]) -> Vec<String> {
-    // Escape newlines and tabs, which would break the layout.
-    let text = |cell: &dyn AsRef<[u8]>| printable(cell.as_ref()).replace('\n', r"\n").replace('\t', r"\t");
+    let text = |cell: &dyn AsRef<[u8]>| one_line(&printable(cell.as_ref()));
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| text(cell)).collect()).collect();
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());
@@ -291,4 +290,9 @@ pub fn printable(bytes: &[u8]) -> String {
         Ok(text) => text.to_owned(),
         Err(_) => bytes.escape_ascii().to_string(),
     }
+}
+
+/// Escapes newlines and tabs, which would break the layout.
+pub(crate) fn one_line(text: &str) -> String {
+    text.replace('\n', r"\n").replace('\t', r"\t")
 }

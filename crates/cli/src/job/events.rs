@@ -73,7 +73,7 @@ fn print_events(output: Output, events: &[Event], with_head: bool) {
         Output::Table if with_head => {
             output::table(output, &["TIME", "JOB", "EVENT", "WHAT"], &events.iter().map(row).collect::<Vec<_>>());
         }
-        Output::Table => events.iter().for_each(|event| say!("{}", row(event).join("  "))),
+        Output::Table => events.iter().for_each(|event| say!("{}", output::one_line(&row(event).join("  ")))),
         Output::Simple => events.iter().for_each(|event| output::simple(&row(event))),
     }
 }

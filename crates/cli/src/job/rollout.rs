@@ -51,7 +51,9 @@ pub(super) async fn follow(
         // The jobs of a project or a folder report at the same time.
         let has_project = newest(&reply).steps.iter().flat_map(|step| &step.options).any(|it| !it.project.is_empty());
         let prefix = if has_project || !newest(&reply).folder.is_empty() { format!("{name}: ") } else { String::new() };
-        events.iter().for_each(|event| tell!("{prefix}{}: {}", label(&event.kind), event.text));
+        events
+            .iter()
+            .for_each(|event| tell!("{prefix}{}: {}", label(&event.kind), crate::output::one_line(&event.text)));
         if let Some(Outcome { result, why, is_success }) = outcome(&job, &reply, (version, goal), before) {
             let changed = goal == Goal::Update;
             let document =
