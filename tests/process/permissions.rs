@@ -85,8 +85,16 @@ fn every_call_has_a_row() {
 /// The verbs and patterns of all HTTP routes. They have no descriptors, so they are read from the sources.
 fn routes() -> BTreeSet<(String, String)> {
     fn sources(dir: &Path) -> String {
-        let read = |path: &Path| if path.is_dir() { sources(path) } else { fs::read_to_string(path).unwrap() };
-        fs::read_dir(dir).unwrap().map(|entry| read(&entry.unwrap().path())).collect()
+        let mut all = String::new();
+        for entry in fs::read_dir(dir).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                all += &sources(&path);
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                all += &fs::read_to_string(&path).unwrap();
+            }
+        }
+        all
     }
     let all = sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("crates"));
     let literal = |text: &str| text.split('"').nth(1).unwrap().replace("{{", "{").replace("}}", "}");
@@ -215,6 +223,9 @@ fn principals(cluster: &Secured, server: &Target, join: &str) -> Vec<(&'static s
     until("the attempt has its token", || !root.runs("task logs 1").stdout.is_empty());
     let attempt = root.does("task logs 1");
     root.does("run -n team -- true");
+    // Listing leases is refused only while a key is leased, and the keys of locks expire during a slow run.
+    root.does("lease grant 3600 --id abc");
+    root.does("kv put k-leased value --lease abc");
     server.json("/v3electionpb.Election/Campaign", &json!({ "name": "a2U=", "value": "MQ==" }), CLUSTER_TOKEN);
     let asked = json!({ "uuid": "AAAAAAAAAAAAAAAAAAAAAA==", "address": "127.0.0.1:1", "role": "MEMBER_ROLE_WORKER" });
     let joined = server.json("/cairn.v1.Cluster/Join", &asked, join);
