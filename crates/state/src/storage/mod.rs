@@ -29,7 +29,6 @@ use cairn_model::error::{Context, Fault};
 use cairn_model::table::TABLES as EVERY_TABLE;
 use cairn_model::table::{EachRow, KeyRange, Read, Table};
 use redb::ReadableTable;
-use smallvec::SmallVec;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 pub use self::key::Key;
@@ -79,12 +78,14 @@ fn scan_rows(
 pub fn row_digest(table: Table, key: &[u8], value: &[u8]) -> u64 {
     let parts = [&[table as u8][..], &(key.len() as u64).to_le_bytes(), key, value];
     // Both ways give the same hash. Copying a small row costs less than setting up the streaming hasher.
-    let mut small = SmallVec::<[u8; 1024]>::new();
-    if parts.iter().map(|part| part.len()).sum::<usize>() <= small.inline_size() {
+    let mut small = [0; 512];
+    if parts.iter().map(|part| part.len()).sum::<usize>() <= small.len() {
+        let mut filled = 0;
         for part in parts {
-            small.extend_from_slice(part);
+            small[filled..filled + part.len()].copy_from_slice(part);
+            filled += part.len();
         }
-        return xxh3_64(&small);
+        return xxh3_64(&small[..filled]);
     }
     let mut hash = Xxh3::new();
     for part in parts {
