@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use cairn_model::io::Blobs;
+use cairn_model::io::{Blobs, NeededBlobs};
 use cairn_model::proto::v1::{self, Guest};
 use cairn_model::rules::vm;
 use cairn_model::rules::volume;
@@ -117,6 +117,10 @@ impl Blobs for BlobDir {
         let _ = plain(hash).and_then(|name| fs::remove_file(self.files.join(name)));
     }
 
+    fn protect(&self, needed: NeededBlobs) {
+        self.prepared.protect(needed);
+    }
+
     fn size(&self, hash: &str) -> Option<u64> {
         Some(fs::metadata(self.files.join(plain(hash).ok()?)).ok()?.len())
     }
@@ -172,6 +176,10 @@ impl Blobs for BlobDir {
         data.truncate(len);
         Ok(data.into())
     }
+
+    fn read_uncached(&self, hash: &str, offset: u64, bytes: usize) -> io::Result<Bytes> {
+        super::uncached::read(&self.files.join(plain(hash)?), offset, bytes).map(Bytes::from)
+    }
 }
 
 #[cfg(test)]
@@ -197,5 +205,24 @@ mod tests {
         );
         assert_eq!(fs::read_dir(&files.files).unwrap().count(), 1);
         assert!(files.read("../x", 0, 1).is_err());
+    }
+
+    #[test]
+    fn a_needed_blob_is_kept_however_old_its_file_is() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = BlobDir::new(dir.path());
+        fs::create_dir(&files.files).unwrap();
+        for name in ["needed", "other"] {
+            let file = File::create(files.files.join(name)).unwrap();
+            file.set_len(cairn_model::limits::FILES_BYTES_KEPT + 1).unwrap();
+            file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        }
+        let left_with = |needed: NeededBlobs| {
+            files.protect(needed);
+            files.begin(1).unwrap();
+            ["needed", "other"].map(|name| files.size(name).is_some())
+        };
+        assert_eq!(left_with(Box::new(|| None)), [true, true]);
+        assert_eq!(left_with(Box::new(|| Some(["needed".into()].into()))), [true, false]);
     }
 }

@@ -9,15 +9,15 @@
 use std::fs::DirBuilder;
 use std::io::{self, Cursor, Read, Take};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cairn_model::limits::MESSAGE_BYTES_MAX;
 use cairn_model::rules::vm::check_hash;
 use cairn_model::transfer::hex;
 use ring::digest::{Context, SHA256};
 
-use super::blobs::FILES;
-use super::user_files::NewFile;
+use super::blobs::{FILES, plain};
+use super::user_files::{NewFile, digest};
 use super::volumes::sync_dir;
 
 /// No plain backup starts with it: read as a length, it exceeds that of the first frame.
@@ -47,6 +47,12 @@ pub fn head(backup_bytes: u64) -> Vec<u8> {
 /// Encodes one frame.
 pub fn frame(payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_le_bytes(), payload].concat()
+}
+
+/// The path of a blob in a data directory, if it is there and matches its hash.
+pub fn intact_blob(data_dir: &Path, hash: &str) -> Option<PathBuf> {
+    let path = data_dir.join(FILES).join(plain(hash).ok()?);
+    (digest(&path).ok()?.0 == hash).then_some(path)
 }
 
 /// A bundle or a plain backup. Reading it yields the backup of the state.

@@ -199,6 +199,12 @@ impl Disk for DataDir {
         fs::read(self.path(NOTE)).ok().and_then(|note| note.try_into().ok()).unwrap_or_default()
     }
 
+    fn read_uncached(&self, name: &str, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let path = self.path(name);
+        let found = super::uncached::read(&path, offset, out.len()).map_err(at(&path))?;
+        io::Read::read_exact(&mut &*found, out).map_err(at(&path))
+    }
+
     fn read_during(&self, read: &mut (dyn FnMut() + Send), work: &mut dyn FnMut()) {
         let has_read = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, &mut *read);

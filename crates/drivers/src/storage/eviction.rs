@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use cairn_model::limits::{CACHE_GRACE, FILES_BYTES_KEPT};
 
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Cached {
     pub(super) used: SystemTime,
     pub(super) bytes: u64,

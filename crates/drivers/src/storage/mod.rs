@@ -13,5 +13,6 @@ pub(crate) mod raw;
 pub(crate) mod removal;
 pub(crate) mod scratch;
 pub mod tree;
+mod uncached;
 pub mod user_files;
 pub mod volumes;

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
-use cairn_model::io::{Blobs as _, Readiness};
+use cairn_model::io::{Blobs as _, NeededBlobs, Readiness};
 use cairn_model::proto::v1;
 use cairn_model::transfer::hex;
 
@@ -62,12 +62,14 @@ pub(crate) struct PreparedDir {
     files: PathBuf,
     /// The entries that are being made, or have just failed. The lock also keeps eviction from an entry that is found.
     jobs: Mutex<BTreeMap<String, Option<(String, Instant)>>>,
+    /// Set on a server, which may have the only copy of a blob.
+    needed: Mutex<Option<NeededBlobs>>,
 }
 
 impl PreparedDir {
     /// Opens the cache in a data directory. It is created on first use.
     pub(crate) fn new(data_dir: &Path, files: PathBuf) -> Self {
-        Self { dir: data_dir.join("prepared"), files, jobs: Mutex::default() }
+        Self { dir: data_dir.join("prepared"), files, jobs: Mutex::default(), needed: Mutex::default() }
     }
 
     /// The directories that an earlier process has left unfinished.
@@ -150,6 +152,20 @@ impl PreparedDir {
         make().inspect_err(|_| drop(remove_all(&new)))
     }
 
+    pub(super) fn protect(&self, needed: NeededBlobs) {
+        *self.needed.lock().expect("listing blobs does not panic") = Some(needed);
+    }
+
+    /// Takes the blobs that this server must keep out of the candidates for eviction.
+    fn spare_needed(&self, candidates: &mut Vec<Cached>) {
+        let Some(list) = &*self.needed.lock().expect("listing blobs does not panic") else { return };
+        let needed = list();
+        candidates.retain(|entry| match entry.path.strip_prefix(&self.files) {
+            Ok(hash) => needed.as_ref().is_some_and(|needed| !needed.contains(&*hash.to_string_lossy())),
+            Err(_) => true,
+        });
+    }
+
     /// Makes room for an entry or a blob of `bytes` bytes, at the cost of both kinds.
     pub(super) fn evict(&self, bytes: u64) -> io::Result<()> {
         let unused = |path: PathBuf| {
@@ -164,8 +180,15 @@ impl PreparedDir {
             Some(Cached { used: found.modified().ok()?, bytes: found.len(), path })
         };
         let paths = |dir| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        let entries = paths(&self.dir).filter_map(unused).chain(paths(&self.files).filter_map(blob)).collect();
+        let mut entries: Vec<Cached> =
+            paths(&self.dir).filter_map(unused).chain(paths(&self.files).filter_map(blob)).collect();
         let lacking = lacking_bytes(if self.files.exists() { &self.files } else { &self.dir }, bytes)?;
+        // Listing the needed blobs reads all jobs, so it is left out while nothing has to go.
+        let is_short = lacking > 0 || !victims(entries.clone(), 0).is_empty();
+        if !is_short {
+            return Ok(());
+        }
+        self.spare_needed(&mut entries);
         let (blobs, victims): (Vec<_>, Vec<_>) =
             victims(entries, lacking).into_iter().partition(|path| path.starts_with(&self.files));
         blobs.iter().try_for_each(fs::remove_file)?;

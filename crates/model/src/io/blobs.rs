@@ -1,10 +1,14 @@
 //! Storage for blobs: files addressed by SHA-256, such as artifacts and VM images.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
 
 use crate::proto::v1::{File, Guest};
+
+/// Lists the hashes of the blobs that a server must keep. `None` means that it cannot tell at present, and keeps all.
+pub type NeededBlobs = Box<dyn Fn() -> Option<BTreeSet<String>> + Send + Sync>;
 
 /// One node's blob storage. Calls block on the disk, so only a dedicated thread makes them.
 pub trait Blobs: Send + Sync + 'static {
@@ -21,6 +25,10 @@ pub trait Blobs: Send + Sync + 'static {
 
     /// Deletes a blob that was found damaged, so that it is fetched or uploaded again.
     fn discard(&self, _hash: &str) {}
+
+    /// Keeps the blobs that `needed` names from eviction. A worker-only node does not call this: all its blobs are a cache.
+    #[doc(hidden)]
+    fn protect(&self, _needed: NeededBlobs) {}
 
     /// Returns the first blob that the VM needs and that is missing. A VM needs none once its disk and boot files exist
     /// in `volume`.
@@ -52,4 +60,12 @@ pub trait Blobs: Send + Sync + 'static {
     /// # Errors
     /// `NotFound` if the blob is not stored, or another I/O error.
     fn read(&self, hash: &str, offset: u64, bytes: usize) -> io::Result<Bytes>;
+
+    /// Like [`Self::read`], but bypasses the operating system's cache, which would hide a bad disk.
+    ///
+    /// # Errors
+    /// See [`Self::read`].
+    fn read_uncached(&self, hash: &str, offset: u64, bytes: usize) -> io::Result<Bytes> {
+        self.read(hash, offset, bytes)
+    }
 }

@@ -70,6 +70,25 @@ pub trait Disk: Send + Sync + 'static {
         [0; 16]
     }
 
+    /// Fills `out` from a file, bypassing the operating system's cache if there is one, which would hide a bad disk.
+    ///
+    /// # Errors
+    /// `NotFound`, `UnexpectedEof`, or another I/O error.
+    #[cfg(feature = "node")]
+    fn read_uncached(&self, name: &str, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        // This also keeps `open` from creating a file that was removed.
+        if self.size(name)? < offset + out.len() as u64 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        self.open(name)?.0.read(offset, out)
+    }
+
+    /// The memory in which a database on this disk may cache pages, in bytes. Tests lower it, so that reads reach the disk.
+    #[doc(hidden)]
+    fn cache_bytes(&self) -> usize {
+        crate::limits::STATE_CACHE_BYTES
+    }
+
     /// Runs `read`, which reads from this disk, and `work`, which does not depend on it. They may run at the same time.
     fn read_during(&self, read: &mut (dyn FnMut() + Send), work: &mut dyn FnMut()) {
         work();

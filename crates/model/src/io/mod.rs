@@ -36,6 +36,8 @@ pub use self::access::{
 #[cfg(feature = "node")]
 pub use self::backend::{Backend, open_for_database};
 pub use self::blobs::Blobs;
+#[doc(hidden)]
+pub use self::blobs::NeededBlobs;
 // The name in earlier releases.
 #[doc(hidden)]
 pub use self::blobs::Blobs as Files;
