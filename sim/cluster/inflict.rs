@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cairn_model::limits::WORKER_RENEWAL;
+use cairn_simdisk::Damage;
 use cairn_simdisk::{Files, PowerCut};
 use futures_util::future::join;
 use madsim::time::TimeHandle;
@@ -186,8 +187,11 @@ impl Cluster {
                 // Set before the damage, so that no other member is lost meanwhile.
                 self.members[node].rotten.store(true, Ordering::Relaxed);
                 self.members[node].doubtful.store(true, Ordering::Relaxed);
+                let rng = &mut self.world.rng.stream(&format!("rot at {:?}", TimeHandle::current().elapsed()));
                 if stopped {
                     self.stop(node, true).await;
+                } else if damage != Damage::Row && host(node).is_up() && rng.chance(700) {
+                    return self.rot_running(node, damage, files, permille).await;
                 }
                 host(node).down(Down::Power(CLEAN_CUT));
                 let before = Promised::of(&host(node).disk);

@@ -7,17 +7,23 @@ use std::time::Duration;
 use cairn_model::consensus::LOG_FILE;
 use cairn_model::ids::{Index, NodeId, Term};
 use cairn_raft::log;
+use cairn_simdisk::{Damage, Files};
 
 use crate::cluster::{Cluster, Condemned, Member, wait, wait_closely};
 use crate::host::timer::sleep;
 use crate::oracle::budget::Budget;
 use crate::oracle::canonical::Canonical;
+use crate::oracle::disks;
 use crate::plan::fault::Place;
 
 /// How long a fault waits until the cluster can tolerate the loss.
 const LOSS_PATIENCE: Duration = Duration::from_secs(3);
 /// How long a node may take to detect that its disk is corrupted.
 const ROT_FOUND: Duration = Duration::from_secs(3);
+/// How long a running node may take to scrub its files once.
+const ROT_SCRUBBED: Duration = Duration::from_secs(8);
+/// How long a fault waits for a member to heal. Other faults may prevent that until the end of the run.
+const HEALING_PATIENCE: Duration = Duration::from_secs(20);
 /// How long a node may take to detect that it runs on a clone of another member's disk.
 const MISLED_MAX: Duration = Duration::from_secs(20);
 /// The minimum pause before the next disk is cloned.
@@ -92,6 +98,19 @@ impl Cluster {
         }
     }
 
+    /// Corrupts the disk under a running node.
+    pub(super) async fn rot_running(self: &Arc<Self>, place: Place, damage: Damage, files: Files, permille: u64) {
+        let host = &self.members[place].host;
+        sometimes!("a disk rotted under a running node");
+        // The oracles go on checking the promises of a member whose log is intact.
+        if files != Files::State {
+            self.watch.on_lost(host);
+        }
+        host.rot(damage, files, permille);
+        sleep(ROT_SCRUBBED).await;
+        self.judge_rotten(place).await;
+    }
+
     /// Boots a host whose disk is corrupted, and replaces it if it fails to start twice.
     pub(super) async fn judge_rotten(self: &Arc<Self>, place: Place) {
         let member = &self.members[place];
@@ -107,6 +126,11 @@ impl Cluster {
         let has_rotted = member.host.disk.counts().rotten > 0;
         sometimes!(has_rotted && member.host.is_up(), "a rotten disk did no harm");
         if member.host.is_up() {
+            // Until the member has healed, the cluster cannot afford another loss.
+            let is_intact = || disks::is_intact(&member.host);
+            if wait_closely(HEALING_PATIENCE, ROT_FOUND, is_intact).await.is_zero() {
+                return;
+            }
             // The oracles resume checking its disk.
             self.watch.on_own(&member.host, member.id());
         } else {

@@ -179,6 +179,11 @@ impl Cluster {
         if !member.doubtful.load(Ordering::Relaxed) && !misled {
             self.watch.on_boot(&member.host);
         }
+        let rots = self.plan.faults.iter().any(|(_, it)| matches!(it, Fault::Rot { node, .. } if *node == place));
+        // With a small cache, reads and commands meet the damage. Otherwise only the scrub does.
+        if rots && self.world.rng.stream(&format!("cache {place}")).chance(600) {
+            member.host.disk.set_cache_bytes(16 << 10);
+        }
         let io = self.admit(place, member.host.boot().0);
         let address = member.address();
         let founder = place == 0 && !member.founded.load(Ordering::Relaxed);
@@ -201,6 +206,7 @@ impl Cluster {
         let builder = builder
             .newest_format(self.newest_format(&member))
             .entry_reads(self.plan.entry_reads)
+            .scrub_pause(Duration::from_secs(if rots { 2 } else { 15 }))
             .role(self.plan.role(place))
             .wants_certificate(self.wants_certificate(place))
             .lease_reads(self.plan.lease_reads)
@@ -237,7 +243,10 @@ impl Cluster {
                     watch.violations.add("a member runs once", what);
                 }
                 Ok(node) => {
-                    member.host.disk.vouch();
+                    // A node also starts on a damaged state, in order to heal.
+                    if !member.doubtful.load(Ordering::Relaxed) {
+                        member.host.disk.vouch();
+                    }
                     if is_upgraded {
                         watch.state().oracles.get_mut::<Versions>().note_upgraded(node.identity().id);
                     }

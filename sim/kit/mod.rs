@@ -26,6 +26,8 @@
 mod deploy;
 #[cfg(test)]
 mod floods;
+#[cfg(test)]
+mod healing;
 mod members;
 #[cfg(test)]
 mod outages;

@@ -4,7 +4,9 @@
 
 use cairn_node::state_machine::open_state;
 use cairn_raft::log::Log;
+use cairn_simdisk::SimDisk;
 use cairn_state::format;
+use cairn_state::machine::SET_ASIDE;
 
 use super::promise::Promised;
 use super::{Evidence, Oracle, Violations};
@@ -31,6 +33,14 @@ pub fn on_damage(host: &Host, before: &Result<Promised, String>, violations: &Vi
     }
 }
 
+/// Whether a node could start from what is durable on this host, without healing.
+pub(crate) fn is_intact(host: &Host) -> bool {
+    let copy = SimDisk::new("a copy".into());
+    copy.swap(host.disk.copy());
+    let disk = copy.boot();
+    Log::open(&*disk).and_then(|log| open_state(&disk, &log, format::NEWEST)).is_ok()
+}
+
 /// Checks the disks at the end of a run.
 pub struct Durability;
 
@@ -38,6 +48,9 @@ impl Oracle for Durability {
     /// Checks that the state opens, and that its stored digest matches its rows.
     fn on_disk(&self, host: &Host, _: &Evidence<'_>, violations: &Violations) {
         let disk = host.disk.boot();
+        if disk.size(SET_ASIDE).is_ok() && host.disk.counts().rotten == 0 {
+            violations.add("only a damaged state is replaced", format!("host {} has set its state aside", host.id));
+        }
         let checked = Log::open(&*disk)
             .and_then(|log| open_state(&disk, &log, format::NEWEST))
             .and_then(|state| Ok((state.digest(), state.reader().full_digest()?)));

@@ -1,6 +1,5 @@
 //! Oracle 14: a node fail-stops or panics only because of an injected fault (Schneider, "Fail-stop processors", 1983).
 
-use cairn_raft::manager;
 use cairn_simdisk::{DISK_ERROR, Suffered};
 
 use crate::host::network::HostId;
@@ -25,8 +24,8 @@ pub fn is_excused(plan: &Plan, stop: &FailStop, host: impl Fn(Place) -> HostId) 
         || old && says("this node supports formats up to")
         // The operator restarts a node whose join timed out.
         || says("could not join the cluster within")
-        // Corruption must be detected before it reaches Raft, so it never excuses a panic there.
-        || rotten && !says(&format!("the task {} panicked", manager::TASK))
+        // Corruption excuses only a stop that tells the operator what to do, and never a panic.
+        || rotten && says("cairn snapshot salvage") && !says("panicked")
 }
 
 #[cfg(test)]
@@ -45,11 +44,11 @@ mod tests {
             ("write: no space left on the disk", Suffered { full: true, ..nothing }),
             (DISK_ERROR, Suffered { failed: true, ..nothing }),
             ("read: the disk is off", Suffered { off: true, ..nothing }),
-            ("a record is corrupt", Suffered { rotten: true, ..nothing }),
+            ("a record is corrupt: use cairn snapshot salvage", Suffered { rotten: true, ..nothing }),
         ] {
             assert!(excused(why, suffered) && !excused(why, nothing), "{why}");
         }
-        let panicked = format!("the task {} panicked: no such entry", manager::TASK);
-        assert!(!excused(&panicked, Suffered { rotten: true, ..nothing }));
+        let panicked = "a task panicked: no such entry";
+        assert!(!excused(panicked, Suffered { rotten: true, ..nothing }));
     }
 }

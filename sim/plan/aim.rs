@@ -283,6 +283,27 @@ const AIMS: &[(&str, Aim)] = &[
             }
         }
     }),
+    ("a-running-member-that-rots", |rng, plan| {
+        // A short log cannot rebuild the state, and takes the checkpoints after which pages count as old.
+        plan.stock = 60;
+        plan.retention.entries = *rng.pick(&[1, 8, 40]);
+        for round in 0..3 {
+            let node = member(rng, plan);
+            let at = Duration::from_secs(3 + 15 * round) + millis(rng, 0, 2_000);
+            if rng.chance(400) {
+                plan.faults.push((at - Duration::from_secs(1), Fault::Transfer { to: node }));
+            }
+            let damage = *rng.pick(&[Damage::Flipped, Damage::Flipped, Damage::Lost, Damage::Misdirected]);
+            let permille = *rng.pick(&[30, 200, 1_000]);
+            let down = millis(rng, 100, 3_000);
+            plan.faults.push((at, Fault::Rot { node, damage, files: Files::State, permille, stopped: false, down }));
+            // The member that heals, or one that it needs, fails meanwhile.
+            if rng.chance(600) {
+                let power = Fault::Power { node: member(rng, plan), cut: cut(rng), down };
+                plan.faults.push((at + millis(rng, 0, 3_000), power));
+            }
+        }
+    }),
     ("a-log-that-rots", |rng, plan| {
         (plan.stock, plan.retention) = (20, Retention::default()); // keep the log
         for round in 0..3 {

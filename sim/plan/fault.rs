@@ -163,8 +163,7 @@ pub enum Fault {
         /// The delay before the restart.
         down: Duration,
     },
-    /// Stored data is corrupted while the host is down. If the node then refuses to start, an operator replaces the
-    /// host.
+    /// Stored data is corrupted. If the node then refuses to start, an operator replaces the host.
     Rot {
         /// The affected host.
         node: Place,
@@ -174,7 +173,7 @@ pub enum Fault {
         files: Files,
         /// The fraction of pages to corrupt, in thousandths.
         permille: u64,
-        /// Whether the node shuts down gracefully first.
+        /// Whether the node shuts down gracefully first. Otherwise the seed decides whether it loses power or runs on.
         stopped: bool,
         /// How long the host stays down.
         down: Duration,

@@ -12,6 +12,7 @@ mod bounds;
 mod containers;
 mod containment;
 mod contexts;
+mod damage;
 mod embedded;
 mod embedded_actors;
 mod from_etcd;

@@ -27,7 +27,7 @@ fn poisoned() -> tempfile::TempDir {
 
 /// Runs a command line in `dir` with at most 768 MiB of memory, checks its status, and returns all that it printed.
 #[track_caller]
-fn exits(code: Option<i32>, dir: &Path, line: &str) -> String {
+pub(super) fn exits(code: Option<i32>, dir: &Path, line: &str) -> String {
     let mut command = Command::new("timeout");
     command.args(["60", "prlimit", "--core=0", "--data=805306368", env!("CARGO_BIN_EXE_cairn")]).args(line.split(' '));
     let output = command.env("TMPDIR", dir).current_dir(dir).output().unwrap();
@@ -107,7 +107,7 @@ fn a_salvage_uses_the_file_that_is_whole_and_loses_nothing_unasked() {
     let state = dir.join("n1/state-0.redb");
     let whole_state = fs::read(&state).unwrap();
     fs::write(&state, vec![7; whole_state.len()]).unwrap();
-    assert!(exits(Some(0), dir, "snapshot salvage --data-dir n1 by-log").contains("applying the whole log"));
+    assert!(exits(Some(0), dir, "snapshot salvage --data-dir n1 by-log").contains("recovered exactly"));
     serves("by-log");
     fs::write(&state, whole_state).unwrap();
     for (name, bytes) in [("short", early_log), ("garbage", vec![7; 100_000])] {
@@ -133,14 +133,17 @@ fn a_damaged_state_that_the_log_cannot_replace_is_named_and_left_as_it_is() {
     let state = dir.join("n1/state-0.redb");
     let whole = fs::read(&state).unwrap();
     let with_header = |byte| [&[byte; 512], &whole[512..]].concat();
-    for bytes in [with_header(0), with_header(7), whole[..8192].to_vec(), Vec::new()] {
+    // A salvage finds the rows without the header.
+    for (bytes, status) in [(with_header(0), 0), (with_header(7), 0), (whole[..8192].to_vec(), 1), (Vec::new(), 1)] {
         fs::write(&state, &bytes).unwrap();
-        for line in ["start --listen 127.0.0.1:0", "snapshot salvage out", "snapshot salvage out --state-only"] {
-            let said = exits(Some(1), dir, &format!("{line} --data-dir n1"));
-            assert!(said.contains("is damaged") && said.contains("cairn reset"), "{line}: {said}");
+        let said = exits(Some(1), dir, "start --listen 127.0.0.1:0 --data-dir n1");
+        assert!(said.contains("is damaged") && said.contains("cairn reset"), "{said}");
+        for line in ["snapshot salvage out", "snapshot salvage out --state-only"] {
+            let said = exits(Some(status), dir, &format!("{line} --data-dir n1"));
+            assert!(said.contains("is damaged"), "{line}: {said}");
+            assert_eq!(fs::remove_file(dir.join("out")).is_ok(), status == 0);
         }
-        // redb notes in a valid header that the file was opened.
-        assert!(fs::read(&state).unwrap().get(512..) == bytes.get(512..));
+        assert!(fs::read(&state).unwrap() == bytes);
     }
 }
 

@@ -66,6 +66,20 @@ pub struct Status {
 /// The file that holds the log.
 pub const LOG_FILE: &str = "log";
 
+/// A state machine has found wrong bytes in its file. It applies nothing until a snapshot replaces that file.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct Corruption {
+    /// What was found, and what an operator can do if no peer helps.
+    pub fault: Fault,
+    /// Whether all members understand a request for a snapshot.
+    pub can_heal: bool,
+}
+
+/// Asks from any thread whether a state machine is corrupt.
+#[doc(hidden)]
+pub type CorruptionProbe = Box<dyn Fn() -> Option<Corruption> + Send + Sync>;
+
 /// A deterministic state machine, driven by the log.
 pub trait StateMachine: Send + 'static {
     /// Applies consecutive entries, and returns the outcome of each applied one. Applies at least the first, and stops
@@ -112,6 +126,12 @@ pub trait StateMachine: Send + 'static {
     /// gets a snapshot.
     fn replay_floor(&self) -> Index {
         Index(0)
+    }
+
+    /// Creates a probe. Any reader of the state may be the first to meet a corruption, so Raft polls for it.
+    #[doc(hidden)]
+    fn corruption_probe(&self) -> CorruptionProbe {
+        Box::new(|| None)
     }
 
     /// The members' addresses.

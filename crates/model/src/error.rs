@@ -253,17 +253,33 @@ pub enum AuthReject {
 pub struct Fault {
     what: String,
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
+    is_corruption: bool,
 }
 
 impl Fault {
     /// A fault without an underlying cause.
     pub fn new(what: impl Into<String>) -> Self {
-        Self { what: what.into(), source: None }
+        Self { what: what.into(), source: None, is_corruption: false }
     }
 
     /// A fault caused by `source`.
     pub fn because(what: impl Into<String>, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
-        Self { what: what.into(), source: Some(source.into()) }
+        let source = source.into();
+        let is_corruption = source.downcast_ref().is_some_and(Self::is_corruption);
+        Self { what: what.into(), source: Some(source), is_corruption }
+    }
+
+    /// A fault that says that a state file has wrong bytes. Unlike other faults it need not stop the member, because a
+    /// peer can replace the state.
+    #[doc(hidden)]
+    pub fn corruption(what: impl Into<String>) -> Self {
+        Self { what: what.into(), source: None, is_corruption: true }
+    }
+
+    /// Whether this fault, or its cause, is a [corruption](Self::corruption).
+    #[doc(hidden)]
+    pub fn is_corruption(&self) -> bool {
+        self.is_corruption
     }
 }
 

@@ -21,6 +21,8 @@ pub const SHORT_OF_SPACE: &str = "not done: too little space is left";
 pub const NO_LEADER: &str = "no leader is known";
 /// Part of the refusal of a member that no quorum has confirmed.
 pub const NO_MAJORITY: &str = "no majority";
+/// A member refuses calls until a snapshot has replaced its state.
+pub const STATE_DAMAGED: &str = "this member waits for a new state from the leader";
 /// etcd's message for a timeout.
 pub const TIMED_OUT: &str = "etcdserver: request timed out";
 

@@ -70,6 +70,7 @@ pub struct NodeBuilder {
     pub(crate) lease_reads: bool,
     pub(crate) newest_format: u32,
     pub(crate) entry_reads: u64,
+    pub(crate) scrub_pause: Duration,
     pub(crate) answer_budget: u64,
     pub(crate) threads: usize,
     pub(crate) collector: Option<Channel>,
@@ -116,6 +117,7 @@ impl NodeBuilder {
             lease_reads: false,
             newest_format: format::NEWEST,
             entry_reads: limits::READ_BYTES_MAX,
+            scrub_pause: crate::scrub::PAUSE,
             answer_budget: limits::ANSWER_BUDGET_BYTES,
             threads: 1,
             collector: None,
@@ -281,6 +283,13 @@ impl NodeBuilder {
     #[doc(hidden)]
     pub fn entry_reads(mut self, bytes: u64) -> Self {
         self.entry_reads = bytes;
+        self
+    }
+
+    /// Sets the pause before each pass of the scrub. Default: a minute.
+    #[doc(hidden)]
+    pub fn scrub_pause(mut self, pause: Duration) -> Self {
+        self.scrub_pause = pause;
         self
     }
 

@@ -9,7 +9,9 @@ use cairn_control::controller::{self, Historian, Schedules, Services};
 use cairn_control::scheduler::Scheduler;
 use cairn_model::consensus::Role;
 use cairn_model::error::Fault;
+use cairn_model::history::History;
 use cairn_model::ids::Index;
+use cairn_model::io::TaskHandle;
 use cairn_model::limits;
 use cairn_model::proto::v1;
 use cairn_model::proto::v1::command::Kind;
@@ -32,14 +34,32 @@ const ROUND_LARGE: usize = 64;
 /// Whether the servers are overloaded. The controllers set it, and the scheduler reads it.
 pub(crate) type Overload = Arc<AtomicBool>;
 
+/// Spawns a loop. One that has met a corrupt state starts afresh on the new state, and any other fault stops the member.
+pub(crate) fn spawn<F: Future<Output = Result<(), Fault>> + Send>(
+    server: &Arc<Server>,
+    name: &'static str,
+    start: impl Fn(Arc<Server>) -> F + Send + 'static,
+) -> TaskHandle {
+    let member = server.clone();
+    let task = async move {
+        while let Err(fault) = start(member.clone()).await {
+            if !member.survives(fault).await {
+                return;
+            }
+        }
+    };
+    server.io.spawn.spawn(name, Box::pin(task))
+}
+
 /// Runs the controllers, once in each control period and when a user has changed a service: expiry, jobs, compaction,
 /// formats, promotion of learners.
 pub(crate) async fn control(
     server: Arc<Server>,
     voters_max: usize,
-    mut historian: Option<Historian>,
+    history: Option<History>,
     overload: Overload,
-) {
+) -> Result<(), Fault> {
+    let mut historian = history.map(Historian::new);
     let mut last_stamp = server.io.clock.now();
     let mut jobs = Jobs::default();
     let mut registrar = Registrar::default();
@@ -57,18 +77,14 @@ pub(crate) async fn control(
                 let _ = server.io.clock.timeout(limits::CONTROL_PERIOD, server.reader.feed().services.notified()).await;
             }
         }
-        let (oldest, has_leases) = match server.reader.view() {
-            Ok((head, _)) => {
-                let oldest = match &mut historian {
-                    Some(historian) => historian.look(server.io.clock.now(), &head),
-                    None => {
-                        let free = server.bounds.keys_quota.saturating_sub(server.reader.keys_bytes());
-                        controller::own_history(&head, server.reader.superseded(), free)
-                    }
-                };
-                (oldest, head.leases_live > 0)
+        let (head, _) = server.reader.view()?;
+        let has_leases = head.leases_live > 0;
+        let oldest = match &mut historian {
+            Some(historian) => historian.look(server.io.clock.now(), &head),
+            None => {
+                let free = server.bounds.keys_quota.saturating_sub(server.reader.keys_bytes());
+                controller::own_history(&head, server.reader.superseded(), free)
             }
-            Err(fault) => return server.io.spawn.fail_stop(fault),
         };
         if server.raft.leader_time().is_none() {
             jobs.leads_since = None;
@@ -84,15 +100,12 @@ pub(crate) async fn control(
         }
         let (began, member) = (server.io.clock.now(), server.clone());
         let Ok((decided, returned)) = thread.run(move |_| (decide(&member, &mut jobs, keep_time), jobs)).await else {
-            return;
+            return Ok(());
         };
         jobs = returned;
         overload.store(jobs.services.is_overloaded, Ordering::Relaxed);
         took = server.io.clock.now().since(began);
-        match async { carry_out(&server, decided?, oldest, voters_max).await }.await {
-            Ok(has_raised) => is_urgent = has_raised,
-            Err(fault) => return server.io.spawn.fail_stop(fault),
-        }
+        is_urgent = carry_out(&server, decided?, oldest, voters_max).await?;
         registrar.ask(&server, &jobs.services.discoveries);
     }
 }
@@ -174,28 +187,27 @@ async fn carry_out(server: &Server, decided: Decided, oldest: Option<u64>, voter
 }
 
 /// Advances workflow runs whenever the state changes or a timer is due.
-pub(crate) async fn turn_runs(server: Arc<Server>) {
+pub(crate) async fn turn_runs(server: Arc<Server>) -> Result<(), Fault> {
     let clock = server.io.clock.clone();
     let mut seen = Index(0);
     loop {
         let mut pause = limits::CONTROL_PERIOD;
         if server.leads() {
-            let look = || {
+            let look = || -> Result<_, Fault> {
                 let (head, rows) = server.reader.view()?;
                 let soon = server.raft.cluster_time();
                 let due = workflow::next_due(&rows)?.zip(calendar::steady_at(&head, soon));
                 let due = due.map(|(due, now)| Duration::from_millis(due.0.saturating_sub(now.0)));
                 Ok((controller::turn_runs(&head, &rows, soon)?, due))
             };
-            match look() {
-                Ok((Some(command), _)) => {
+            match look()? {
+                (Some(command), _) => {
                     // A failed proposal is retried in the next round.
                     let proposal = server.raft.propose(command.encode_to_vec().into(), false);
                     let done = clock.timeout(limits::REQUEST_TIMEOUT, proposal).await;
                     pause = if matches!(done, Ok(Ok(_))) { Duration::ZERO } else { limits::TICK };
                 }
-                Ok((None, due)) => pause = pause.min(due.unwrap_or(pause)),
-                Err(fault) => return server.io.spawn.fail_stop(fault),
+                (None, due) => pause = pause.min(due.unwrap_or(pause)),
             }
         }
         let changed = server.raft.wait(|status| (status.applied > seen).then_some(status.applied));
@@ -206,31 +218,25 @@ pub(crate) async fn turn_runs(server: Arc<Server>) {
 }
 
 /// Enables the executors that this member has registered, and ends when all are.
-pub(crate) async fn enable_executors(server: Arc<Server>) {
+pub(crate) async fn enable_executors(server: Arc<Server>) -> Result<(), Fault> {
     // A new cluster is ready within milliseconds, and a rolling upgrade may take days.
     let mut pause = limits::TICK / 10;
-    loop {
-        match server.enable_executors().await {
-            Ok(true) => server.io.clock.sleep(pause).await,
-            Ok(false) => return,
-            Err(fault) => return server.io.spawn.fail_stop(fault),
-        }
+    while server.enable_executors().await? {
+        server.io.clock.sleep(pause).await;
         pause = (pause * 3 / 2).min(limits::CONTROL_PERIOD);
     }
+    Ok(())
 }
 
 /// Removes compacted rows whenever there are any.
-pub(crate) async fn sweep(server: Arc<Server>) {
+pub(crate) async fn sweep(server: Arc<Server>) -> Result<(), Fault> {
     let clock = server.io.clock.clone();
     let mut seen = Index(0);
     loop {
         let changed = server.raft.wait(|status| (status.applied > seen).then_some(status.applied));
         seen = clock.timeout(limits::CONTROL_PERIOD, changed).await.unwrap_or(seen);
         if server.leads() {
-            let sweep = match server.reader.shared_view() {
-                Ok(view) => controller::sweep(&view.0),
-                Err(fault) => return server.io.spawn.fail_stop(fault),
-            };
+            let sweep = controller::sweep(&server.reader.shared_view()?.0);
             // Each sweep goes on where the one before has ended.
             join_all(std::iter::repeat_n(sweep, limits::SWEEPS_AT_ONCE).flatten().map(|it| propose(&server, it))).await;
         }
@@ -239,7 +245,7 @@ pub(crate) async fn sweep(server: Arc<Server>) {
 }
 
 /// Runs a round of the scheduler whenever a pending task may have become placeable, and once in each control period.
-pub(crate) async fn schedule(server: Arc<Server>, overload: Overload) {
+pub(crate) async fn schedule(server: Arc<Server>, overload: Overload) -> Result<(), Fault> {
     let clock = server.io.clock.clone();
     // A round can take longer than Raft can wait.
     let thread = Pool::new(&*server.io.spawn, "scheduler", 1, 1);
@@ -262,12 +268,11 @@ pub(crate) async fn schedule(server: Arc<Server>, overload: Overload) {
             let plan = reader.view().and_then(|(head, rows)| scheduler.plan(&head, &rows, is_thorough));
             (scheduler, plan)
         };
-        let Ok((returned, plan)) = thread.run(round).await else { return };
+        let Ok((returned, plan)) = thread.run(round).await else { return Ok(()) };
         scheduler = returned;
-        match plan {
-            Err(fault) => return server.io.spawn.fail_stop(fault),
+        match plan? {
             // Tasks that arrive meanwhile share the next round, which the commit starts.
-            Ok(Some(plan)) => {
+            Some(plan) => {
                 let is_large = plan.assignments.len() >= ROUND_LARGE;
                 propose(&server, command::plain(ROOT, Kind::AssignTasks(plan))).await;
                 // Renewals need the CPU time more: the instances of a silent worker would have to be placed again.
@@ -277,13 +282,12 @@ pub(crate) async fn schedule(server: Arc<Server>, overload: Overload) {
                 }
             }
             // Rounds that place nothing take at most half of a thread. Timers are too coarse for the short ones.
-            Ok(None)
-                if let took = clock.now().since(began)
-                    && took >= ROUND_SHORT =>
+            None if let took = clock.now().since(began)
+                && took >= ROUND_SHORT =>
             {
                 clock.sleep(took.min(limits::TICK)).await
             }
-            Ok(None) => {}
+            None => {}
         }
         let _ = clock.deadline(thorough_at, server.reader.feed().scheduler.notified()).await;
     }

@@ -296,6 +296,7 @@ pub(crate) async fn announce(server: Arc<Server>, uuid: [u8; 16], address: Addre
                     }
                 }
             }
+            Err(_) if server.reader.check().is_err() => {}
             Err(status) => tracing::error!(why = status.message(), "the state cannot be read"),
         }
     }

@@ -24,11 +24,13 @@ mod divergence;
 mod enrol;
 mod identity;
 mod join;
+pub mod needed_blobs;
 mod observe;
 pub mod remote;
 mod reset;
 mod restore;
 pub mod salvage;
+mod scrub;
 mod space;
 mod start;
 pub mod state_machine;
@@ -99,7 +101,9 @@ impl Serving {
 }
 
 async fn wait_confirmed(server: &Server) {
-    while server.read_barrier(server.io.clock.now() + limits::REQUEST_TIMEOUT).await.is_err() {
+    while server.read_barrier(server.io.clock.now() + limits::REQUEST_TIMEOUT).await.is_err()
+        || server.reader.check().is_err()
+    {
         server.io.clock.sleep(limits::TICK).await;
     }
 }

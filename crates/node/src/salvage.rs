@@ -15,14 +15,14 @@ use cairn_model::rules::auth::principal;
 use cairn_model::time::ClusterTime;
 use cairn_raft::log::Log;
 use cairn_state::check::{self, Report};
-use cairn_state::machine::{State, check_written, index_of_file, without_keys};
+use cairn_state::machine::{State, file_name, index_of_file, without_keys};
 use cairn_state::progress::Position;
-use cairn_state::{backup, format, snapshot};
+use cairn_state::{backup, format, rescue, snapshot};
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use raft::eraftpb::EntryType;
 
-use crate::state_machine::open_state;
+use crate::needed_blobs::{self, Needed};
 
 /// Says at a start which entry the last process was applying, if any.
 pub(crate) fn warn_of_interruption(disk: &dyn Disk) {
@@ -44,13 +44,13 @@ pub fn check_backup(scratch: Arc<dyn Disk>, from: &mut dyn Read) -> Result<Repor
     Ok(check::run(&head, &rows)?)
 }
 
-/// The blobs that a backup's jobs and tasks need, each with one of those. It builds the state on `scratch`.
+/// The blobs that a backup's jobs and tasks need. It builds the state on `scratch`.
 ///
 /// # Errors
 /// The backup is damaged, or `scratch` has failed.
-pub fn blobs_of_backup(scratch: Arc<dyn Disk>, from: &mut dyn Read) -> Result<Vec<(v1::File, String)>, ImportError> {
+pub fn blobs_of_backup(scratch: Arc<dyn Disk>, from: &mut dyn Read) -> Result<Vec<Needed>, ImportError> {
     let state = open_backup(scratch, from)?;
-    Ok(crate::api::blobs::needed(&state.reader().view()?.1)?.into_values().collect())
+    Ok(needed_blobs::list(&state.reader().view()?.1)?)
 }
 
 fn open_backup(scratch: Arc<dyn Disk>, from: &mut dyn Read) -> Result<State, ImportError> {
@@ -70,32 +70,40 @@ pub struct Salvage {
     state: State,
     /// They include those that the member did not know to be committed, because the leader may have acknowledged them.
     entries: Vec<Entry>,
+    /// The damage of the state file, if it has any.
+    pub damage: Option<Fault>,
+    /// What that damage may have changed. It is empty if the state was recovered exactly.
+    pub doubts: Report,
 }
 
 /// Why a member's files cannot be salvaged whole.
 pub enum Unusable {
     /// The state may still be whole: see [`Salvage::of_state`].
     Log(Fault),
-    /// The state is damaged, and the log cannot replace it; or the member is no server.
+    /// Nothing is left of the state, and the log cannot replace it; or the member is no server.
     State(Fault),
 }
 
 impl Salvage {
     /// Opens a copy of a member's log and state, which it changes. A damaged state is built anew if the log still has
-    /// all entries, and its fault is then returned beside it.
+    /// all entries, and otherwise from the rows that are left in its file.
     ///
     /// # Errors
     /// The files are damaged, or are not those of a server.
-    pub fn open(copy: &Arc<dyn Disk>) -> Result<(Self, Option<Fault>), Unusable> {
+    pub fn open(copy: &Arc<dyn Disk>) -> Result<Self, Unusable> {
         let (mut log, cluster) = open_log(copy)?;
         let recovered = log.recover().map_err(Unusable::Log)?;
         let first = recovered.compacted.0.next();
-        let (state, replaced) = match open_state(copy, &log, format::NEWEST) {
-            Ok(state) => (state, None),
-            Err(fault) if first == Index(1) => (empty_state(copy).map_err(Unusable::State)?, Some(fault)),
-            Err(fault) => return Err(Unusable::State(fault)),
+        let installed = log.installed().map_err(Unusable::Log)?;
+        let opened = match State::open_from(copy.clone(), installed, recovered.compacted.0, format::NEWEST) {
+            Ok(state) => Ok(Self::new(cluster, state)),
+            Err(fault) if first == Index(1) => {
+                empty_state(copy).map(|state| Self { damage: Some(fault), ..Self::new(cluster, state) })
+            }
+            Err(fault) => Self::rescue(copy, cluster, installed, recovered.compacted.0, fault),
         };
-        let applied = state.applied().0;
+        let salvage = opened.map_err(Unusable::State)?;
+        let applied = salvage.state.applied().0;
         let last = recovered.entries.last().map_or(recovered.compacted.0, |entry| Index(entry.index));
         if first > applied.next() || last < applied {
             let text = format!("its state ends at entry {applied}, but its log has the entries {first} to {last}");
@@ -103,22 +111,54 @@ impl Salvage {
         }
         let entries = recovered.entries.into_iter().filter(|entry| entry.index > applied.0);
         let entries = entries.map(decode).collect::<Result<_, _>>().map_err(Unusable::Log)?;
-        Ok((Self { cluster, state, entries }, replaced))
+        Ok(Self { entries, ..salvage })
+    }
+
+    fn new(cluster: ClusterId, state: State) -> Self {
+        Self { cluster, state, entries: Vec::new(), damage: None, doubts: Report::default() }
+    }
+
+    /// Opens what is left in a state file that has failed to open with this `fault`.
+    fn rescue(
+        copy: &Arc<dyn Disk>,
+        cluster: ClusterId,
+        installed: Index,
+        compacted: Index,
+        fault: Fault,
+    ) -> Result<Self, Fault> {
+        if !fault.is_corruption() || copy.size(&file_name(installed)).is_err() {
+            return Err(fault);
+        }
+        let doubts = rescue::rescue(&**copy, installed, compacted)
+            .map_err(|why| Fault::new(format!("{fault} Cannot {why}. Salvage another member, or restore a backup")))?;
+        let state = State::open_from(copy.clone(), installed, Index(0), format::NEWEST)?;
+        Ok(Self { damage: Some(fault), doubts, ..Self::new(cluster, state) })
     }
 
     /// Opens the copy's last checkpoint, without the entries after it. The cluster's id is 0 if the log has lost it.
     ///
     /// # Errors
-    /// There is no state, or it is damaged.
+    /// There is no state, or nothing is left of it.
     pub fn of_state(copy: &Arc<dyn Disk>) -> Result<Self, Fault> {
         let names = copy.list().context(|| format!("list {}", copy.describe()))?;
         // A later file is that of an interrupted install, which may be partial.
         let installed = names.iter().filter_map(|name| index_of_file(name)).min();
         let installed = installed.ok_or_else(|| Fault::new("it has no state file"))?;
-        check_written(&**copy, installed)?;
-        let state = State::open(copy.clone(), installed)?;
         let cluster = open_log(copy).map_or(ClusterId(0), |(_, cluster)| cluster);
-        Ok(Self { cluster, state, entries: Vec::new() })
+        // A file without any entry is of no use.
+        let least = installed.max(Index(1));
+        match State::open_from(copy.clone(), installed, least, format::NEWEST) {
+            Ok(state) => Ok(Self::new(cluster, state)),
+            Err(fault) => Self::rescue(copy, cluster, installed, least, fault),
+        }
+    }
+
+    /// The blobs that the state needs.
+    ///
+    /// # Errors
+    /// The database failed, or a job has lost its specification.
+    pub fn blobs(&self) -> Result<Vec<Needed>, Fault> {
+        needed_blobs::list(&self.state.reader().view()?.1)
     }
 
     /// Describes the commands at a position, one in each text.

@@ -10,6 +10,7 @@
 //! ```
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use cairn_model::error::NOTICE;
 use cairn_model::io::FORWARDED;
@@ -18,6 +19,7 @@ use cairn_model::limits::{BALLAST_BYTES, SPACE_PERIOD};
 use cairn_model::proto::v1::StatusRequest;
 use cairn_model::proto::v1::cluster_client::ClusterClient;
 use cairn_server::Server;
+use cairn_state::machine::SET_ASIDE;
 use cairn_state::member;
 use tonic::Request;
 
@@ -49,7 +51,7 @@ pub(crate) fn make_room(disk: &dyn Disk, floor: u64) -> bool {
     short && have() && disk.remove(BALLAST).is_ok()
 }
 
-/// Owns the ballast file, and checks free space on request.
+/// Owns the ballast file, and checks on request how much space is free, and whether a damaged state file takes some.
 struct Keeper {
     server: Arc<Server>,
     floor: u64,
@@ -103,6 +105,8 @@ impl Worker for Keeper {
     fn run(&mut self, jobs: &mut Vec<()>) {
         jobs.clear();
         self.look();
+        let has_set_aside = self.server.io.disk.size(SET_ASIDE).is_ok();
+        self.server.has_set_aside.store(has_set_aside, Ordering::Relaxed);
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use cairn_control::controller::Historian;
 use cairn_metrics::Metrics;
 use cairn_model::consensus::StateMachine as _;
 use cairn_model::error::{Context, Fault};
@@ -14,6 +13,7 @@ use cairn_raft::manager::{self, Setup};
 use cairn_server::desired::OwnWorker;
 use cairn_server::invoker::Invoker;
 use cairn_server::{Bounds, Server};
+use cairn_state::machine::State;
 use cairn_state::member;
 use cairn_worker::{Worker, WorkerConfig};
 use futures_util::future::BoxFuture;
@@ -24,10 +24,9 @@ use crate::identity::{check_role, draw_uuid, establish};
 use crate::join::{Joins, Whereabouts};
 use crate::state_machine::StateSnapshots;
 use crate::{
-    Life, Node, NodeBuilder, Origin, Role, Serving, api, controllers, join, observe, space, state_machine,
-    wait_confirmed, worker_only,
+    Life, Node, NodeBuilder, Origin, Role, Serving, api, controllers, join, observe, space, wait_confirmed, worker_only,
 };
-use crate::{divergence, salvage};
+use crate::{divergence, needed_blobs, salvage, scrub};
 
 impl NodeBuilder {
     /// Starts the node. It is listening when this returns; [`Node::wait_ready`] waits until it can serve.
@@ -84,8 +83,8 @@ impl NodeBuilder {
         };
         // Read the log before opening the state, so that a corrupt log leaves the state untouched.
         let changed = if was_member { log.changed_members()? } else { Vec::new() };
-        let machine = state_machine::open_state(&io.disk, &log, self.newest_format)?.entry_reads(self.entry_reads);
-        let machine = machine.with_executors(self.executors)?;
+        let machine = State::open_or_heal(io.disk.clone(), log.installed()?, log.compacted()?, self.newest_format)?;
+        let machine = machine.entry_reads(self.entry_reads).with_executors(self.executors)?;
         let seeds = match self.origin {
             Origin::Join(seeds) => seeds,
             Origin::Existing | Origin::Bootstrap => Vec::new(),
@@ -108,7 +107,8 @@ impl NodeBuilder {
             io: io.clone(),
             identity,
             address: address.clone(),
-            removed: member::is_removed(&reader.view()?.1, identity.id)?,
+            // With a corrupt state, the member learns of its removal from its peers.
+            removed: reader.check().is_ok() && member::is_removed(&reader.view()?.1, identity.id)?,
             format: self.newest_format,
             started,
             election_ticks: (self.election_timeout.as_millis() / limits::TICK.as_millis()) as usize,
@@ -140,20 +140,24 @@ impl NodeBuilder {
             answer_budget: self.answer_budget,
         };
         let server = Server::new(io.clone(), identity, raft, reader, outputs.clone(), metrics, bounds);
+        needed_blobs::protect(&server);
         let health = Health::default();
         let handler = api::handler(&server, &health, self.events_max, self.program);
         let (serving, listening) = Serving::start(&io, listener, handler.clone(), self.threads);
-        let (historian, overload) = (self.history.map(Historian::new), controllers::Overload::default());
+        let overload = controllers::Overload::default();
+        let seen_overload = overload.clone();
         let mut tasks = vec![
             manager,
             listening,
-            io.spawn.spawn(
-                "controllers",
-                Box::pin(controllers::control(server.clone(), self.voters_max, historian, overload.clone())),
-            ),
-            io.spawn.spawn("scheduler", Box::pin(controllers::schedule(server.clone(), overload))),
-            io.spawn.spawn("sweeps", Box::pin(controllers::sweep(server.clone()))),
-            io.spawn.spawn("runs", Box::pin(controllers::turn_runs(server.clone()))),
+            controllers::spawn(&server, "controllers", move |server| {
+                controllers::control(server, self.voters_max, self.history, overload.clone())
+            }),
+            controllers::spawn(&server, "scheduler", move |server| {
+                controllers::schedule(server, seen_overload.clone())
+            }),
+            controllers::spawn(&server, "sweeps", controllers::sweep),
+            controllers::spawn(&server, "runs", controllers::turn_runs),
+            io.spawn.spawn("scrub", Box::pin(scrub::run(server.clone(), self.scrub_pause))),
             io.spawn.spawn("address", Box::pin(join::announce(server.clone(), uuid, address.clone(), seeds))),
             io.spawn.spawn("digests", Box::pin(divergence::watch(server.clone()))),
             io.spawn.spawn("space", Box::pin(space::watch(server.clone()))),
@@ -162,7 +166,7 @@ impl NodeBuilder {
         ];
         tasks.extend(sending);
         if !executors.is_empty() {
-            tasks.push(io.spawn.spawn("executors", Box::pin(controllers::enable_executors(server.clone()))));
+            tasks.push(controllers::spawn(&server, "executors", controllers::enable_executors));
         }
         let mut serve = |listener: Box<dyn cairn_model::io::Listener>, port| {
             let address = listener.address();
@@ -230,12 +234,12 @@ impl NodeBuilder {
     }
 }
 
-/// Maintains the health status: serving from a quorum-confirmed read until the node loses its leader.
+/// Maintains the health status: serving from a quorum-confirmed read until the node loses its leader or its state.
 async fn ready(server: Arc<Server>, health: Health) {
     loop {
         wait_confirmed(&server).await;
         health.set_serving(true);
-        server.raft.wait(|status| status.leader.is_none().then_some(())).await;
+        server.raft.wait(|status| (status.leader.is_none() || server.reader.check().is_err()).then_some(())).await;
         health.set_serving(false);
     }
 }

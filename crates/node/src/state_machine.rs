@@ -10,7 +10,7 @@ use cairn_model::proto::v1::{RaftSnapshot, SnapshotBody};
 use cairn_raft::log::Log;
 use cairn_raft::snapshot::Snapshots;
 use cairn_state::defragment::Defragmenter;
-use cairn_state::machine::{State, StateReader, check_written, head_digest};
+use cairn_state::machine::{State, StateReader, head_digest, with_remedy};
 use cairn_state::snapshot::{self, Import};
 
 /// Exports the state as snapshots, and builds a new state from a received one.
@@ -87,8 +87,5 @@ impl Snapshots for StateSnapshots {
 /// # Errors
 /// See [`State::open_upto`].
 pub fn open_state(disk: &Arc<dyn Disk>, log: &Log, newest: u32) -> Result<State, Fault> {
-    if log.is_compacted()? {
-        check_written(&**disk, log.installed()?)?;
-    }
-    State::open_upto(disk.clone(), log.installed()?, newest)
+    State::open_from(disk.clone(), log.installed()?, log.compacted()?, newest).map_err(with_remedy)
 }

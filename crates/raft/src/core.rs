@@ -20,6 +20,8 @@
 //!    this.
 
 mod compaction;
+mod healing;
+mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -37,7 +39,7 @@ use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry as RaftEntry, EntryType,
     Message, MessageType,
 };
-use raft::{CAMPAIGN_TRANSFER, Config, ProgressState, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
+use raft::{CAMPAIGN_TRANSFER, Config, RawNode, ReadOnlyOption, StateRole};
 use serde::{Deserialize, Serialize};
 
 pub use crate::effects::{Announced, Compaction, Effects, Refused};
@@ -45,9 +47,6 @@ use crate::log::{Recovered, Write};
 use crate::tail::{Fetch, Retention, Tail};
 use crate::validate::InvalidMessage;
 use crate::{codec, logger, validate};
-
-/// Ticks after which a snapshot is announced again to a member that has not acknowledged it.
-const ANNOUNCE_TICKS: u64 = (limits::ANNOUNCE_PERIOD.as_millis() / limits::TICK.as_millis()) as u64;
 
 /// The configuration of a core.
 #[derive(Clone, Debug)]
@@ -143,6 +142,7 @@ pub struct Core {
     /// The applied index at which a snapshot was requested, while it is being taken.
     taking: Option<Index>,
     kept: compaction::Kept,
+    healing: healing::Healing,
     /// The last index that this member has acknowledged, and in which term.
     acknowledged: Option<(Index, Term)>,
     stage: Option<Announced>,
@@ -205,6 +205,7 @@ impl Core {
         let changes = changes(&recovered.entries).filter(|index| index.0 > hard_state.commit).collect();
         tail.append(&recovered.entries);
         tail.evict(applied);
+        tail.set_applied(applied);
         let raft_config = Config {
             id: config.id.0,
             election_tick: config.election_ticks,
@@ -247,6 +248,7 @@ impl Core {
             taking: None,
             acknowledged: None,
             kept: compaction::Kept::default(),
+            healing: healing::Healing::default(),
             stage: None,
             leaving: Index(0),
             changes,
@@ -279,7 +281,9 @@ impl Core {
             sometimes!("a tick was skipped while a write was not durable");
             return;
         }
-        if self.raw.tick() && !leads {
+        if self.is_corrupt() && !leads {
+            self.tick_without_campaign();
+        } else if self.raw.tick() && !leads {
             self.attempts += 1;
         }
         self.answer_postponed();
@@ -287,25 +291,10 @@ impl Core {
         self.announce_again();
     }
 
-    /// Announces unacknowledged snapshots again, because the announcement or its acknowledgement may have been lost. It
-    /// costs one message: a follower that is fetching continues, and one that has installed the snapshot acknowledges
-    /// it.
-    fn announce_again(&mut self) {
-        let in_flight = self.snapshots_in_flight();
-        self.announced.retain(|id, _| in_flight.iter().any(|(other, _)| other.0 == *id));
-        for (id, _) in in_flight {
-            if self.ticks - *self.announced.entry(id.0).or_insert(self.ticks) > ANNOUNCE_TICKS {
-                sometimes!("a snapshot was announced again");
-                self.announced.remove(&id.0);
-                self.on_snapshot_failed(id);
-            }
-        }
-    }
-
     /// Campaigns at once if this member is the only voter, since there can be no other candidate.
     pub fn maybe_campaign_alone(&mut self) {
         // raft-rs would refuse, with a warning, while a committed change of membership is not applied.
-        let is_ready = !self.is_writing() && !self.has_unapplied_change();
+        let is_ready = !self.is_writing() && !self.has_unapplied_change() && !self.is_corrupt();
         if self.is_alone() && self.raw.raft.state == StateRole::Follower && is_ready {
             sometimes!("a sole voter campaigned at once");
             let _ = self.raw.campaign();
@@ -333,6 +322,12 @@ impl Core {
             self.announce(message);
             return Ok(());
         }
+        if kind == MessageType::MsgTimeoutNow && self.is_corrupt() {
+            return Ok(());
+        }
+        if kind == MessageType::MsgHeartbeatResponse && self.leads() && term == self.raw.raft.term {
+            self.note_snapshot_request(NodeId(from), Index(message.request_snapshot));
+        }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && (self.is_writing() || self.has_unapplied_change()) {
             sometimes!("a request to campaign waited for the disk");
             self.timeout_now = Some(message);
@@ -343,6 +338,9 @@ impl Core {
         let _ = self.raw.step(message);
         if kind == MessageType::MsgAppend {
             self.drop_repeated_acknowledgement(self.committed() > committed);
+        }
+        if kind == MessageType::MsgHeartbeat {
+            self.add_snapshot_request();
         }
         if is_of_leader(kind) && (self.raw.raft.leader_id, self.raw.raft.term) == (from, term) {
             self.loyal = self.config.election_ticks;
@@ -443,103 +441,6 @@ impl Core {
     /// The commit index.
     pub fn committed(&self) -> Index {
         Index(self.raw.raft.raft_log.committed)
-    }
-
-    /// Whether a snapshot is ahead of the log. Otherwise raft-rs answers without needing its body.
-    fn needs_body(&self, message: &Message) -> bool {
-        let meta = message.get_snapshot().get_metadata();
-        let log = &self.raw.raft.raft_log;
-        message.term >= self.raw.raft.term && meta.index > log.committed && !log.match_term(meta.index, meta.term)
-    }
-
-    /// Requests a fetch of a snapshot's body, unless another is being fetched or installed. The sender repeats an
-    /// ignored announcement.
-    fn announce(&mut self, message: Message) {
-        let is_same = |staged: &&mut Message| (message.from, position(&message)) == (staged.from, position(staged));
-        if let Some(staged) = self.staging.as_mut().filter(is_same) {
-            if message.term > staged.term {
-                sometimes!("whoever has a snapshot that is being fetched leads again");
-                *staged = message;
-            }
-            return;
-        }
-        // Let a running fetch finish or fail, unless it is from an earlier term: that leader may be gone.
-        let newer = self.staging.as_ref().is_none_or(|staged| message.term > staged.term);
-        if self.installing.is_none()
-            && newer
-            && let Ok(body) = codec::snapshot_body(message.get_snapshot())
-        {
-            sometimes!(self.staging.is_some(), "a snapshot under way gave way to a later leader's");
-            self.stage = Some(Announced { from: NodeId(message.from), position: position(&message), body });
-            self.staging = Some(message);
-        }
-    }
-
-    /// Reports the end of a snapshot fetch; `whole` means that the body is complete and durable. Returns whether the
-    /// snapshot will be installed. If not, it can be discarded.
-    pub fn on_staged(&mut self, announced: &Announced, whole: bool) -> bool {
-        let wanted =
-            |message: &mut Message| (NodeId(message.from), position(message)) == (announced.from, announced.position);
-        let Some(message) = self.staging.take_if(wanted).filter(|_| whole) else { return false };
-        let _ = self.raw.step(message);
-        self.after_call();
-        sometimes!(self.raw.snap().is_none(), "a snapshot was of no use when it was here");
-        self.raw.snap().is_some()
-    }
-
-    /// Reports that the state machine has installed the snapshot at `index`.
-    pub fn on_installed(&mut self, index: Index) {
-        sometimes!("a snapshot was installed");
-        sometimes!(self.is_joint(), "a snapshot was installed in a joint configuration");
-        self.installing.take_if(|installing| installing.index <= index);
-        self.durable = index;
-        self.on_applied(index);
-        self.settle();
-    }
-
-    /// The state is durable up to `index`.
-    pub fn on_durable(&mut self, index: Index) {
-        self.durable = self.durable.max(index);
-    }
-
-    /// A snapshot of the state was made.
-    ///
-    /// # Errors
-    /// The snapshot's configuration does not parse.
-    pub fn on_taken(&mut self, snapshot: &v1::RaftSnapshot) -> Result<(), Fault> {
-        self.taking = None;
-        let snapshot = codec::snapshot(snapshot).context(|| "take a snapshot".into())?;
-        self.raw.mut_store().set_snapshot(Some(snapshot));
-        Ok(())
-    }
-
-    /// The index of the snapshot that may be sent.
-    pub fn snapshot_ready(&self) -> Option<Index> {
-        self.raw.store().snapshot_ready().map(|snapshot| Index(snapshot.get_metadata().index))
-    }
-
-    /// Stops offering the current snapshot to followers.
-    pub fn forget_snapshot(&mut self) {
-        self.raw.mut_store().set_snapshot(None);
-    }
-
-    /// Reports that a snapshot could not be taken. raft-rs asks again while a follower still needs one.
-    pub fn on_not_taken(&mut self) {
-        self.taking = None;
-        self.forget_snapshot();
-    }
-
-    /// As leader: the members with a snapshot in flight, and its index.
-    pub fn snapshots_in_flight(&self) -> Vec<(NodeId, Index)> {
-        let progress = self.raw.raft.prs().iter().filter(|_| self.leads());
-        let sent = progress.filter(|(_, progress)| progress.state == ProgressState::Snapshot);
-        sent.map(|(id, progress)| (NodeId(*id), Index(progress.pending_snapshot))).collect()
-    }
-
-    /// A snapshot did not get through to a member.
-    pub fn on_snapshot_failed(&mut self, member: NodeId) {
-        self.raw.report_snapshot(member.0, SnapshotStatus::Failure);
-        self.after_call();
     }
 
     /// Appends a batch of commands.
@@ -652,12 +553,12 @@ impl Core {
         self.after_call();
     }
 
-    /// Starts a leadership transfer to `to`, or else to the most up-to-date voter, preferring active ones. Returns the
-    /// target.
+    /// Starts a leadership transfer to `to`, or else to the most up-to-date voter, preferring active ones. A member
+    /// with a corrupt state is never chosen. Returns the target.
     pub fn hand_over(&mut self, to: Option<NodeId>) -> Option<NodeId> {
         let status = self.status();
         let wanted = |id: &NodeId| status.voters.contains(id) && to.is_none_or(|to| to == *id);
-        let voters = status.matched.iter().filter(|(id, _)| wanted(id));
+        let voters = status.matched.iter().filter(|(id, _)| wanted(id) && !self.is_peer_corrupt(**id));
         let (id, _) = voters.max_by_key(|(id, matched)| (status.active.contains(id), **matched))?;
         self.handed_over = Some(self.raw.raft.term);
         self.raw.transfer_leader(id.0);
@@ -708,6 +609,7 @@ impl Core {
         assert!(index >= self.applied, "applied went back from {} to {index}", self.applied);
         self.applied = index;
         self.raw.advance_apply_to(index.0);
+        self.raw.mut_store().set_applied(index);
         let persisted = self.raw.raft.raft_log.persisted;
         self.raw.mut_store().evict(Index(index.0.min(persisted)));
         self.settle();
@@ -962,12 +864,6 @@ impl Core {
         let bits = self.rng.draw("election", self.raw.raft.term, self.attempts);
         self.raw.raft.set_randomized_election_timeout((ticks + scale(bits, ticks)) as usize);
     }
-}
-
-/// What a snapshot covers: its last index, and that entry's term.
-fn position(message: &Message) -> (Index, Term) {
-    let meta = message.get_snapshot().get_metadata();
-    (Index(meta.index), Term(meta.term))
 }
 
 /// The entry a founder's log begins with: the cluster's first member. Every other member gets it from the log.

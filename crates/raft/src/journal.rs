@@ -11,6 +11,8 @@
 //! corruption, and the journal does not open. (Corruption of the very last frame looks like a torn write; a single disk
 //! cannot tell them apart.)
 
+mod scrub;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::{ControlFlow, Range};
@@ -511,6 +513,7 @@ pub struct Journal {
     salt: u32,
     /// Where the stream ends.
     end: Position,
+    scrub: scrub::Cursor,
 }
 
 impl Journal {
@@ -521,7 +524,8 @@ impl Journal {
     /// The file cannot be read or synced, or is damaged.
     pub fn open(file: Backend) -> io::Result<Self> {
         let (blocks, begin) = Blocks::open(file)?;
-        let mut journal = Self { blocks, records: Records::default(), newest: None, salt: 0, end: begin };
+        let mut journal =
+            Self { blocks, records: Records::default(), newest: None, salt: 0, end: begin, scrub: Default::default() };
         if let Some(bytes) = journal.read_on(READ)? {
             tracing::warn!(
                 bytes,
@@ -563,7 +567,7 @@ impl Journal {
     /// Replays frames from the current end, with `ahead` bytes of read-ahead, until one is incomplete or breaks the
     /// chain. If the next frame in the chain is torn, returns its length in bytes.
     fn read_on(&mut self, ahead: u64) -> io::Result<Option<u64>> {
-        let Self { blocks, records, newest, salt, end } = self;
+        let Self { blocks, records, newest, salt, end, .. } = self;
         let whole = blocks.runs().into_iter().find(|run| run.contains(end)).map_or(*end, |run| run.end);
         let mut reader = Reader::new(blocks, whole, ahead);
         while let Some(frame) = reader.frame(*end)? {

@@ -6,6 +6,7 @@
 //! the node; it is never retried, because a failed sync may have dropped what it claims still to hold.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::ops::ControlFlow;
 
 pub use cairn_model::consensus::LOG_FILE;
@@ -23,6 +24,10 @@ use crate::journal::{Batch, Journal};
 const OLD_LOG_FILE: &str = "log.redb";
 /// The prefix that `cairn reset` gives the log and state files.
 pub const RETIRED: &str = "retired-";
+
+/// What an operator can do about a damaged log.
+const REMEDY: &str = "If other members have a quorum, remove this one, run `cairn reset`, and join again. Otherwise save \
+    its data with `cairn snapshot salvage --state-only`, and restore that";
 
 const IDENTITY: &str = "identity";
 const HARD_STATE: &str = "hard state";
@@ -121,12 +126,13 @@ impl Log {
         row.map_or(Ok(Index(0)), |bytes| words(INSTALLED, bytes).map(|[index]| Index(index)))
     }
 
-    /// Whether entries were dropped, which only the state has now.
+    /// The last entry that was dropped; 0 if none was.
     ///
     /// # Errors
     /// The journal is corrupt.
-    pub fn is_compacted(&self) -> Result<bool, Fault> {
-        Ok(compacted(&self.journal)?.0 > Index(0))
+    #[doc(hidden)]
+    pub fn compacted(&self) -> Result<Index, Fault> {
+        Ok(compacted(&self.journal)?.0)
     }
 
     /// The cluster's reply to this member's join request; `None` before it has joined.
@@ -314,6 +320,20 @@ impl Log {
         Ok(())
     }
 
+    /// Verifies about `bytes` more of the file, and returns whether that has ended a pass. The inner error is damage.
+    pub(crate) fn scrub(&mut self, disk: &dyn Disk, bytes: u64) -> Result<Result<bool, Fault>, Fault> {
+        match self.journal.scrub(&|offset, out| disk.read_uncached(LOG_FILE, offset, out), bytes) {
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                // The next start would take damage in the last frame for a torn write, and go on without that frame.
+                let mut batch = Batch::default();
+                batch.name(INCARNATION, self.journal.named(INCARNATION).unwrap_or_default());
+                self.journal.commit(&batch).context(|| format!("write to {}", self.place))?;
+                Ok(Err(Fault::new(format!("{}: {error}. {REMEDY}", self.place))))
+            }
+            scrubbed => scrubbed.map(Ok).context(|| format!("scrub {}", self.place)),
+        }
+    }
+
     /// Entries `low..high`, at most `bytes_max` of them but at least one.
     ///
     /// # Errors
@@ -383,7 +403,12 @@ pub fn open_journal(disk: &dyn Disk) -> Result<Journal, Fault> {
         );
         return Err(Fault::new(text));
     }
-    let journal = Journal::open(disk.open(LOG_FILE).context(what)?).context(what)?;
+    let journal = match Journal::open(disk.open(LOG_FILE).context(what)?) {
+        Err(error) if error.kind() == ErrorKind::InvalidData => {
+            return Err(Fault::because(what(), format!("{error}. {REMEDY}")));
+        }
+        opened => opened.context(what)?,
+    };
     // The log is written before any state file, so a state next to an empty log means that acknowledged data was lost.
     if journal.is_empty() && names.iter().any(|name| name.ends_with(".redb") && !name.starts_with(RETIRED)) {
         return Err(Fault::new(format!("{}: corrupt: it is empty, and the state is not", what())));

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cairn_metrics::Metrics;
-use cairn_model::consensus::{Role, StateMachine, Status};
+use cairn_model::consensus::{CorruptionProbe, Role, StateMachine, Status};
 use cairn_model::entry::{Body, Entry, Outcome, Step};
 use cairn_model::error::{Context, Fault};
 use cairn_model::ids::{Address, Incarnation, Index, NodeId, Term};
@@ -155,6 +155,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
     }
     transport.set_peers(&machine.peers()?);
     let cluster_time = machine.cluster_time();
+    let corruption = machine.corruption_probe();
     let log_owner = LogOwner::new(log, done_sender.clone(), &io, metrics.clone());
     let snapshot_owner = SnapshotOwner::new(snapshots, &io, done_sender.clone())?;
     let apply_owner = ApplyOwner::new(machine, done_sender, io.spawn.clone());
@@ -167,8 +168,9 @@ pub fn start<M: StateMachine, S: Snapshots>(
         shared.note_removed();
     }
     let life = (identity.id, incarnation);
-    let manager = Manager {
+    let mut manager = Manager {
         life,
+        corruption,
         next_tick: io.clock.now() + limits::TICK,
         log: own(&*io.spawn, LOG_THREAD, log_owner, limits::LOG_JOBS_MAX),
         apply: own(&*io.spawn, APPLY_THREAD, apply_owner, limits::APPLY_JOBS_MAX),
@@ -205,6 +207,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
         status,
         io: io.clone(),
     };
+    manager.check_corruption()?;
     let inputs = Inputs { done, requests, frames, news, staged };
     let handle = RaftHandle::new(requests_sender, frames_sender, snapshots, io.clock.clone(), shared);
     let task = io.spawn.spawn(TASK, Box::pin(manager.run(inputs)));
@@ -231,6 +234,7 @@ struct Manager {
     life: (NodeId, Incarnation),
     io: Io,
     core: Core,
+    corruption: CorruptionProbe,
     transport: Transport,
     observer: Arc<dyn Observer>,
     metrics: Arc<Metrics>,
@@ -335,6 +339,9 @@ impl Manager {
                 return;
             }
             if self.io.clock.now() >= self.next_tick {
+                if let Err(fault) = self.check_corruption() {
+                    return self.io.spawn.fail_stop(fault);
+                }
                 self.tick();
                 (timer, is_starting) = (self.io.clock.sleep_until(self.next_tick), false);
             } else if is_starting {
@@ -403,7 +410,8 @@ impl Manager {
                 self.writing -= 1;
                 self.core.on_fetched(fetch, entries);
             }
-            Done::Compacted => self.writing -= 1,
+            Done::Compacted | Done::Scrubbed => self.writing -= 1,
+            Done::Dropped => self.applying -= 1,
             Done::Checkpointed(durable) => {
                 self.applying -= 1;
                 self.checkpointing = false;
@@ -541,7 +549,7 @@ impl Manager {
     /// Compacts the log, and drops a snapshot that is idle or whose transfers keep restarting.
     fn keep_house(&mut self) {
         let now = self.io.clock.now();
-        if self.writing + limits::FETCHES_MAX + 1 < limits::LOG_JOBS_MAX {
+        if self.has_log_room() {
             match self.core.compact() {
                 Compaction::Nothing => {}
                 Compaction::NeedsCheckpoint if self.checkpointing || self.stopping.is_some() => {}
@@ -585,6 +593,10 @@ impl Manager {
 
     fn answer(&mut self, entry: &Entry, outcome: Outcome) {
         let Some((term, waiter)) = self.waiters.remove(&entry.index) else { return };
+        // After an orderly stop the state alone has all that was acknowledged, which matters if the log is damaged.
+        if self.checkpointed {
+            return;
+        }
         let ours = term == entry.term;
         match waiter {
             Waiter::Commands(replies) if ours && replies.len() == outcome.replies.len() => {
@@ -651,6 +663,11 @@ impl Manager {
                     self.defragmenting = Some(Defragmenting { reply, due: true });
                 } // else the dropped reply tells the caller that one is running
             }
+            Request::ScrubLog { bytes, reply } => {
+                if self.has_log_room() {
+                    self.send_log(LogJob::Scrub { bytes, reply });
+                }
+            }
             Request::Stop { reply } => {
                 let patience = limits::TICK * self.core.election_ticks() as u32;
                 let deadline = self.io.clock.now() + patience;
@@ -685,6 +702,26 @@ impl Manager {
         self.maybe_give_up_leading(now);
         self.keep_house();
         self.reads.tick(&mut self.core, now);
+    }
+
+    /// Starts or continues the healing of a corrupt state. Fails if no other member can replace that state.
+    fn check_corruption(&mut self) -> Result<(), Fault> {
+        let Some(corruption) = (self.corruption)() else { return Ok(()) };
+        if !corruption.can_heal || self.core.is_alone() {
+            return Err(corruption.fault);
+        }
+        if !self.core.is_corrupt() {
+            tracing::error!("this member's state is damaged; it serves nothing until the leader has sent a new one");
+            sometimes!(self.core.leads(), "a leader found its state damaged");
+            self.core.on_corrupt();
+            self.anchor = None;
+        }
+        // This member will apply none of its proposals, so their outcome is unknown.
+        self.waiters.clear();
+        if self.core.leads() && !self.core.is_handing_over() && self.hand_over(None, "its state is damaged").is_none() {
+            self.core.step_down();
+        }
+        Ok(())
     }
 
     /// Transfers leadership if the log or the state machine stalls, because such a leader answers no requests.
@@ -792,7 +829,7 @@ impl Manager {
     fn drive(&mut self) -> Result<(), Fault> {
         // The owner threads' queues are bounded, so take effects only while they have space. A slow state machine does
         // not block replication: committed entries queue in the backlog.
-        while self.writing + limits::FETCHES_MAX + 1 < limits::LOG_JOBS_MAX
+        while self.has_log_room()
             && self.backlog_bytes < limits::BACKLOG_BYTES_MAX
             && let Some(effects) = self.core.take_effects()?
         {
@@ -853,6 +890,11 @@ impl Manager {
         if self.take && !in_use && now >= self.take_after && self.snapshots.try_send(SnapshotJob::Take).is_ok() {
             (self.take, self.taken) = (false, None);
         }
+    }
+
+    /// Whether the log's queue takes all that one round of effects can add.
+    fn has_log_room(&self) -> bool {
+        self.writing + limits::FETCHES_MAX + 1 < limits::LOG_JOBS_MAX
     }
 
     fn send_log(&mut self, job: LogJob) {

@@ -10,11 +10,11 @@ pub use cairn_model::consensus::StateMachine;
 use cairn_model::entry::{Body, Entry, Outcome, Step};
 use cairn_model::error::Fault;
 use cairn_model::ids::{Address, Index, NodeId, Term};
-use cairn_model::io::{Clock, Io, Spawn, Worker};
+use cairn_model::io::{Clock, Disk, Io, Spawn, Worker};
 use cairn_model::proto::v1::RaftSnapshot;
 use cairn_model::time::ClusterTime;
 use raft::eraftpb::Entry as RaftEntry;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::log::{Change, Log, Write};
 use crate::tail::Fetch;
@@ -36,6 +36,9 @@ pub(crate) enum Done {
     },
     Fetched(Fetch, Vec<RaftEntry>),
     Compacted,
+    Scrubbed,
+    /// The state is corrupt, and has dropped a job's entries.
+    Dropped,
     Checkpointed(Index),
     Taken(RaftSnapshot),
     NotTaken,
@@ -49,7 +52,7 @@ pub(crate) enum Done {
 impl Done {
     /// Whether this shows progress of the log thread.
     pub(crate) fn is_of_log(&self) -> bool {
-        matches!(self, Self::Persisted(_) | Self::Fetched(..) | Self::Compacted)
+        matches!(self, Self::Persisted(_) | Self::Fetched(..) | Self::Compacted | Self::Scrubbed)
     }
 
     /// Whether this shows progress of the apply thread.
@@ -71,6 +74,7 @@ pub(crate) enum LogJob {
     Write(Write),
     Compact(Index, Term),
     Fetch(Fetch),
+    Scrub { bytes: u64, reply: oneshot::Sender<Result<bool, Fault>> },
 }
 
 /// Owns the log: one sync for all writes that queued up.
@@ -80,6 +84,7 @@ pub(crate) struct LogOwner {
     done: mpsc::Sender<Done>,
     spawn: Arc<dyn Spawn>,
     clock: Arc<dyn Clock>,
+    disk: Arc<dyn Disk>,
     metrics: Arc<Metrics>,
 }
 
@@ -92,16 +97,18 @@ pub(crate) fn report(sender: &mpsc::Sender<Done>, done: Done) {
 
 impl LogOwner {
     pub(crate) fn new(log: Log, done: mpsc::Sender<Done>, io: &Io, metrics: Arc<Metrics>) -> Self {
-        Self { log: Some(log), done, spawn: io.spawn.clone(), clock: io.clock.clone(), metrics }
+        Self { log: Some(log), done, spawn: io.spawn.clone(), clock: io.clock.clone(), disk: io.disk.clone(), metrics }
     }
 
     fn run_all(&mut self, log: &mut Log, jobs: &mut Vec<LogJob>) -> Result<(), Fault> {
         let (mut changes, mut fetches) = (Vec::new(), Vec::new());
+        let mut scrubs = Vec::new();
         for job in jobs.drain(..) {
             match job {
                 LogJob::Write(write) => changes.push(Change::Write(write)),
                 LogJob::Compact(index, term) => changes.push(Change::Compact(index, term)),
                 LogJob::Fetch(fetch) => fetches.push(fetch),
+                LogJob::Scrub { bytes, reply } => scrubs.push((bytes, reply)),
             }
         }
         if !changes.is_empty() {
@@ -124,6 +131,10 @@ impl LogOwner {
         for fetch in fetches {
             let entries = log.read(fetch.low, fetch.high, fetch.bytes_max)?;
             report(&self.done, Done::Fetched(fetch, entries));
+        }
+        for (bytes, reply) in scrubs {
+            let _ = reply.send(log.scrub(&*self.disk, bytes)?);
+            report(&self.done, Done::Scrubbed);
         }
         Ok(())
     }
@@ -192,7 +203,7 @@ impl<M: StateMachine> ApplyOwner<M> {
             match job {
                 ApplyJob::GoOn => unreachable!("it is no job that waits"),
                 ApplyJob::Checkpoint => {
-                    machine.checkpoint()?;
+                    unless_corrupt(machine.checkpoint())?;
                     report(&self.done, Done::Checkpointed(machine.durable()));
                 }
                 ApplyJob::GoOver => {
@@ -200,7 +211,10 @@ impl<M: StateMachine> ApplyOwner<M> {
                     report(&self.done, Done::WentOver { durable: machine.durable(), step });
                 }
                 ApplyJob::Entries(mut entries) => {
-                    let outcomes = machine.apply(&entries)?;
+                    let Some(outcomes) = unless_corrupt(machine.apply(&entries))? else {
+                        report(&self.done, Done::Dropped);
+                        continue;
+                    };
                     let left = entries.split_off(outcomes.len());
                     self.waits = !left.is_empty();
                     if self.waits {
@@ -222,13 +236,21 @@ impl<M: StateMachine> ApplyOwner<M> {
     }
 
     fn now(machine: &M, moved: bool) -> Result<Now, Fault> {
-        let peers = if moved { Some(machine.peers()?) } else { None };
+        let peers = if moved { unless_corrupt(machine.peers())? } else { None };
         Ok(Now {
             time: machine.cluster_time(),
             durable: machine.durable(),
             replay_floor: machine.replay_floor(),
             peers,
         })
+    }
+}
+
+/// `None` if the state is corrupt. That does not stop the member here: the manager finds it with its probe, and decides.
+fn unless_corrupt<T>(result: Result<T, Fault>) -> Result<Option<T>, Fault> {
+    match result {
+        Err(fault) if fault.is_corruption() => Ok(None),
+        result => result.map(Some),
     }
 }
 

@@ -121,11 +121,13 @@ struct Chunks {
     file: Backend,
     /// The end offset of each chunk.
     ends: Vec<u64>,
+    /// The CRC32C of each chunk, because the disk may change it before it is sent.
+    checksums: Vec<u32>,
 }
 
 impl Chunks {
-    /// Writes the current state to a file, and aborts once `wanted` returns false. An abort or a failed write is the
-    /// inner error.
+    /// Writes the current state to a file, and aborts once `wanted` returns false. An abort, a failed write
+    /// or a corrupt state is the inner error.
     fn write(
         snapshots: &impl Snapshots,
         disk: &dyn Disk,
@@ -138,6 +140,7 @@ impl Chunks {
             Err(fault) => return Ok(Err(fault)),
         };
         let (mut ends, mut end, mut is_lost) = (Vec::new(), 0, false);
+        let mut checksums = Vec::new();
         let exported = snapshots.export(&mut |chunk| {
             let written = match wanted() {
                 true => redb::StorageBackend::write(&file, end, chunk).context(what),
@@ -146,16 +149,17 @@ impl Chunks {
             is_lost = written.is_err();
             end += chunk.len() as u64;
             ends.push(end);
+            checksums.push(crc32c::crc32c(chunk));
             written
         });
         let mut snapshot = match exported {
             Ok(snapshot) => snapshot,
-            Err(fault) if is_lost => return Ok(Err(fault)),
+            Err(fault) if is_lost || fault.is_corruption() => return Ok(Err(fault)),
             Err(fault) => return Err(fault),
         };
         let body = snapshot.body.get_or_insert_default();
         (body.chunks, body.bytes) = (ends.len() as u64, end);
-        Ok(Ok((Self { name, file, ends }, snapshot)))
+        Ok(Ok((Self { name, file, ends, checksums }, snapshot)))
     }
 
     /// Reads a chunk; `None` past the last one.
@@ -164,6 +168,9 @@ impl Chunks {
         let start = if number == 0 { 0 } else { self.ends[number - 1] };
         let mut data = vec![0; (end - start) as usize];
         redb::StorageBackend::read(&self.file, start, &mut data).context(|| format!("read {}", self.name))?;
+        if crc32c::crc32c(&data) != self.checksums[number] {
+            return Err(Fault::corruption(format!("chunk {number} of {} has changed on the disk", self.name)));
+        }
         Ok(Some(data.into()))
     }
 }
@@ -332,14 +339,21 @@ impl<S: Snapshots> SnapshotOwner<S> {
         }
     }
 
-    fn read(&self, position: (Index, Term), number: u64) -> Result<Chunk, Fault> {
+    fn read(&mut self, position: (Index, Term), number: u64) -> Result<Chunk, Fault> {
         let Some(taken) = self.taken.as_ref().filter(|taken| taken.position == position) else {
             return Ok(Chunk::Gone);
         };
-        Ok(match taken.chunks.read(number as usize)? {
-            Some(data) => Chunk::Data(codec::chunk_to_wire(number, data)),
-            None => Chunk::End,
-        })
+        match taken.chunks.read(number as usize) {
+            Ok(Some(data)) => Ok(Chunk::Data(codec::chunk_to_wire(number, data))),
+            Ok(None) => Ok(Chunk::End),
+            Err(fault) if fault.is_corruption() => {
+                tracing::error!(%fault, "a snapshot is damaged, and is taken again");
+                self.forget();
+                report(&self.done, Done::NotTaken);
+                Ok(Chunk::Gone)
+            }
+            Err(fault) => Err(fault),
+        }
     }
 
     /// Copies the state for a caller. A failure affects only that caller: the file is removed and `reply` is dropped.
@@ -395,6 +409,8 @@ fn said(result: Result<(), ImportError>) -> Result<Result<(), String>, Fault> {
     match result {
         Ok(()) => Ok(Ok(())),
         Err(ImportError::Invalid(why)) => Ok(Err(why)),
+        // Only the new file is damaged, so the transfer can begin again.
+        Err(ImportError::Fault(fault)) if fault.is_corruption() => Ok(Err(fault.to_string())),
         Err(ImportError::Fault(fault)) => Err(fault),
     }
 }

@@ -66,6 +66,8 @@ pub struct Tail {
     snapshot: Option<Snapshot>,
     /// raft-rs asked for a snapshot, and no suitable one exists.
     wants_snapshot: Cell<bool>,
+    /// The index that a new snapshot would reach.
+    applied: Index,
     last: Index,
     fetches: RefCell<Vec<Fetch>>,
     /// The first indexes of pending fetches, to avoid duplicates.
@@ -92,6 +94,7 @@ impl Tail {
             stretches: VecDeque::new(),
             snapshot: None,
             wants_snapshot: Cell::new(false),
+            applied: compacted.0,
             last: compacted.0,
             fetches: RefCell::default(),
             fetching: RefCell::default(),
@@ -216,6 +219,10 @@ impl Tail {
         self.wants_snapshot.take()
     }
 
+    pub(crate) fn set_applied(&mut self, applied: Index) {
+        self.applied = applied;
+    }
+
     /// The snapshot that may be sent.
     pub fn snapshot_ready(&self) -> Option<&Snapshot> {
         self.snapshot.as_ref()
@@ -338,7 +345,9 @@ impl Storage for Tail {
         match self.snapshot.as_ref().filter(fits) {
             Some(snapshot) => Ok(snapshot.clone()),
             None => {
-                self.wants_snapshot.set(true);
+                if request_index <= self.applied.0 {
+                    self.wants_snapshot.set(true);
+                }
                 Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
             }
         }
@@ -388,6 +397,8 @@ mod tests {
         snapshot.mut_metadata().mut_conf_state().set_learners(vec![2]);
         tail.set_snapshot(Some(snapshot));
         assert!(tail.snapshot(0, 2).is_ok() && !tail.take_wants_snapshot());
+        assert!(tail.snapshot(4, 2).is_err() && !tail.take_wants_snapshot(), "a new one would be too old as well");
+        tail.set_applied(Index(4));
         assert!(tail.snapshot(4, 2).is_err() && tail.take_wants_snapshot(), "too old");
         assert!(tail.snapshot(0, 3).is_err() && tail.take_wants_snapshot(), "of another configuration");
     }

@@ -39,8 +39,8 @@ pub fn check(
     if (message.term == 0) != (kind == T::MsgReadIndex) {
         return invalid(format!("term {}", message.term));
     }
-    if message.request_snapshot != 0 {
-        return invalid("nobody asks for a snapshot of their own accord".into());
+    if message.request_snapshot != 0 && kind != T::MsgHeartbeatResponse {
+        return invalid("only the answer to a heartbeat may ask for a snapshot".into());
     }
     match kind {
         T::MsgSnapshot => match snapshot_fault(message, me) {

@@ -20,6 +20,7 @@
 //! | `executors` | queries of executors, and enabling their versions |
 //! | `leases` | renewals that need no write, and the time that a lease has left |
 //! | `startup` | delaying calls until a restarted member has caught up |
+//! | `healing` | refusing calls and pausing loops while the state is corrupt |
 //! | `browse` | the dashboard's searches |
 //! | [`pool`] | threads for long work |
 //! | [`invoker`] | the host that calls deployments by Restate's protocol |
@@ -43,6 +44,7 @@ pub mod caller;
 pub mod desired;
 mod executors;
 pub mod forward;
+mod healing;
 pub mod invoker;
 mod leases;
 mod listing;
@@ -59,6 +61,7 @@ pub mod worker_renewals;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -153,6 +156,8 @@ pub struct Server {
     pub differs_from: Mutex<BTreeSet<NodeId>>,
     /// The jobs and tasks that need a blob which the last repair has found on no server.
     pub lacking_blobs: Mutex<BTreeSet<String>>,
+    /// Whether the data directory has a damaged state file that was set aside.
+    pub has_set_aside: AtomicBool,
     /// Set if this member writes backups on a schedule.
     pub backups: Mutex<Option<cairn_model::proto::v1::BackupSchedule>>,
     /// Starts a repair of blobs before its time.
@@ -207,6 +212,7 @@ impl Server {
             channels: Mutex::default(),
             short_of_space: Mutex::default(),
             lacking_blobs: Mutex::default(),
+            has_set_aside: AtomicBool::default(),
             backups: Mutex::default(),
             blobs_wanted: tokio::sync::Notify::new(),
             unmeasured: space::Unmeasured::default(),

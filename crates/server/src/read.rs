@@ -262,7 +262,12 @@ fn look_up<T>(
 
 /// Converts a local fault during a read into `INTERNAL`; nothing has changed. It also logs the fault: a database that
 /// fails a read refuses later writes, and the node then stops with a less informative error.
+///
+/// A corruption becomes `UNAVAILABLE` instead, so that the client asks another member.
 pub fn internal(fault: Fault) -> Status {
+    if fault.is_corruption() {
+        return Status::unavailable(fault.to_string());
+    }
     tracing::error!(%fault, "a read failed");
     Status::internal(fault.to_string())
 }

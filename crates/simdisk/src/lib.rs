@@ -115,6 +115,8 @@ struct State {
     rotten_log: bool,
     /// Its capacity was limited at some time.
     limited: bool,
+    /// Overrides the size of the state's cache.
+    cache_bytes: Option<usize>,
     counts: DiskCounts,
 }
 

@@ -85,6 +85,10 @@ impl Disk for Mounted {
         self.with(|state| Ok(state.capacity - state.used().min(state.capacity)))
     }
 
+    fn cache_bytes(&self) -> usize {
+        self.disk.state.lock().unwrap().cache_bytes.unwrap_or(cairn_model::limits::STATE_CACHE_BYTES)
+    }
+
     fn describe(&self) -> String {
         self.disk.name.clone()
     }

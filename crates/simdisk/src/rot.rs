@@ -17,7 +17,7 @@ type Now = fn(&mut RngStream, [Page; 3]) -> Page;
 
 impl SimDisk {
     /// Corrupts each page of the selected files, or each row of the selected state files, with probability `permille`.
-    /// Recently written pages are spared. The disk is off, and stays off.
+    /// Recently written pages are spared. For rows the disk must be off, and it stays off.
     pub fn rot(&self, damage: Damage, which: Files, permille: u64, rng: &mut RngStream) {
         let now: Now = match damage {
             Damage::Row => return self.rot_rows(which, permille, rng),
@@ -26,6 +26,12 @@ impl SimDisk {
             Damage::Misdirected => |_, [_, _, other]| other,
         };
         self.rot_pages(now, which, permille, rng);
+    }
+
+    /// Sets the cache size of the databases that are opened from now on. With the default, no simulated state is large
+    /// enough for a read to reach the disk.
+    pub fn set_cache_bytes(&self, bytes: usize) {
+        self.state.lock().unwrap().cache_bytes = Some(bytes);
     }
 
     fn rot_pages(&self, now: Now, which: Files, permille: u64, rng: &mut RngStream) {
@@ -46,9 +52,11 @@ impl SimDisk {
                 let now = now(rng, [there.clone(), before, other]);
                 counts.rotten += u64::from(now != there);
                 *rotten_log |= now != there && name == LOG_FILE;
+                if *number < live.pages() {
+                    live.page_mut(*number).clone_from(&now);
+                }
                 *durable.page_mut(*number) = now;
             }
-            *live = durable.clone();
         }
     }
 

@@ -32,7 +32,7 @@ mod wording;
 
 pub use cairn_model::rules::{format, kind, schedule};
 
-pub use self::machine::{backup, defragment, digests, etcd, meter, progress, snapshot};
+pub use self::machine::{backup, defragment, digests, etcd, meter, progress, rescue, snapshot};
 pub use self::rows::*;
 
 /// Views of the state, and access to their rows.

@@ -5,6 +5,7 @@ use std::io as std_io;
 use bytes::Bytes;
 use cairn_model::headers::NO_SPACE;
 use cairn_model::io::{Blobs, Io};
+use cairn_model::limits::FILE_PIECE_BYTES;
 use cairn_model::proto::v1::{File, FilePiece};
 use cairn_model::transfer::hex;
 use futures_util::{Stream, StreamExt};
@@ -67,6 +68,22 @@ impl BlobStore {
         self.0.ask(move |files| ask(files)).await
     }
 
+    /// Verifies one more piece of a blob against the disk. Returns `None` at the end of an intact blob.
+    ///
+    /// # Errors
+    /// The blob is missing or unreadable, or it was damaged and is discarded.
+    #[doc(hidden)]
+    pub async fn scrub(&self, mut read: Verification) -> std_io::Result<Option<Verification>> {
+        let step = move |files: &dyn Blobs| {
+            let piece = files.read_uncached(&read.hash, read.offset, FILE_PIECE_BYTES)?;
+            if !read.add(files, &piece) {
+                return Err(std_io::ErrorKind::InvalidData.into());
+            }
+            Ok((!piece.is_empty()).then_some(read))
+        };
+        self.ask(step).await
+    }
+
     /// Stores a streamed blob, described by `wanted` or else by the first piece. Discards it if its length or SHA-256
     /// does not match.
     ///
@@ -119,23 +136,44 @@ impl BlobStore {
     }
 }
 
-/// Streams a blob in pieces. One that turns out to be damaged is discarded.
+/// A read of a whole blob, which compares it with its hash at the end.
+pub struct Verification {
+    hash: String,
+    offset: u64,
+    digest: Context,
+}
+
+impl Verification {
+    /// Starts at the blob's first byte.
+    pub fn of(hash: String) -> Self {
+        Self { hash, offset: 0, digest: Context::new(&SHA256) }
+    }
+
+    /// Takes the next piece, which is empty at the end. Returns false if the blob is damaged, and discards it.
+    fn add(&mut self, files: &dyn Blobs, piece: &[u8]) -> bool {
+        self.digest.update(piece);
+        self.offset += piece.len() as u64;
+        if piece.is_empty() && hex(self.digest.clone().finish().as_ref()) != self.hash {
+            sometimes!("a damaged blob was discarded");
+            tracing::warn!(hash = self.hash, "a damaged blob is discarded");
+            files.discard(&self.hash);
+            return false;
+        }
+        true
+    }
+}
+
+/// Streams a blob in pieces. One that turns out to be damaged is discarded, and fails the receiver's own check.
 pub fn pieces(store: BlobStore, hash: String) -> impl Stream<Item = Result<FilePiece, Status>> + Send {
-    futures_util::stream::try_unfold((0_u64, Context::new(&SHA256)), move |(offset, mut digest)| {
-        let (store, hash) = (store.clone(), hash.clone());
+    futures_util::stream::try_unfold(Verification::of(hash), move |mut read| {
+        let store = store.clone();
         async move {
-            let read = store.ask(move |files| {
-                let data = files.read(&hash, offset, cairn_model::limits::FILE_PIECE_BYTES)?;
-                digest.update(&data);
-                if data.is_empty() && hex(digest.clone().finish().as_ref()) != hash {
-                    tracing::warn!(hash, "a damaged blob is discarded");
-                    files.discard(&hash);
-                }
-                Ok((data, digest))
+            let next = store.ask(move |files| {
+                let data = files.read(&read.hash, read.offset, FILE_PIECE_BYTES)?;
+                read.add(files, &data);
+                Ok((!data.is_empty()).then_some((FilePiece { file: None, data }, read)))
             });
-            let (data, digest) = read.await.map_err(|error| Status::unavailable(error.to_string()))?;
-            let next = offset + data.len() as u64;
-            Ok((!data.is_empty()).then_some((FilePiece { file: None, data }, (next, digest))))
+            next.await.map_err(|error| Status::unavailable(error.to_string()))
         }
     })
 }

@@ -119,7 +119,8 @@ impl Shared {
     async fn shorten_deadlines(&self) -> Result<(), Refusal> {
         let clock = &self.io.clock;
         let (reply, done) = oneshot::channel();
-        let tasks = self.desired.look().ok().flatten().map(|look| look.tasks).unwrap_or_default();
+        let look = self.desired.look().map_err(|fault| Refusal::Failed(fault.to_string()))?;
+        let tasks = look.map(|look| look.tasks).unwrap_or_default();
         let disconnects = tasks
             .iter()
             .filter_map(|it| Some((cairn_model::ids::Token(task::current(it)?.token), task::disconnect(it))))

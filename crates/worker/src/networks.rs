@@ -155,6 +155,11 @@ pub(crate) async fn keep(shared: Arc<Shared>, overlay: Offload<dyn Overlay>) {
         let (guests, down) = networks.lock().begin();
         let mut others = match if guests.is_empty() { Ok(NetworkPeers::default()) } else { desired.peers() } {
             Ok(others) => others,
+            // The devices stay as they are while the member's state is replaced.
+            Err(fault) if fault.is_corruption() => {
+                is_idle = false;
+                continue;
+            }
             Err(fault) => return io.spawn.fail_stop(fault),
         };
         others.services.iter_mut().for_each(|service| service.backends.retain(|address| !down.contains(address)));

@@ -53,6 +53,11 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     loop {
         let round = match shared.round().await {
             Ok(round) => round,
+            // The attempts run on under their leases while the member's state is replaced.
+            Err(fault) if fault.is_corruption() => {
+                clock.sleep(TICK).await;
+                continue;
+            }
             Err(fault) => return shared.io.spawn.fail_stop(fault),
         };
         if clock.now() >= health_told + HEALTH_PERIOD && shared.report_health(&round, &mut causes).await {

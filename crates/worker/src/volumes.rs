@@ -58,7 +58,9 @@ pub(crate) async fn keep(shared: Arc<Shared>) {
     let (inventory, surveyed, reported, pulls) = Default::default();
     let mut keeper = Keeper { shared: shared.clone(), store, launcher, inventory, surveyed, reported, pulls };
     loop {
-        if let Err(fault) = keeper.round().await {
+        if let Err(fault) = keeper.round().await
+            && !fault.is_corruption()
+        {
             return shared.io.spawn.fail_stop(fault);
         }
         let is_idle = keeper.inventory.copies.is_empty() && keeper.pulls.is_empty();

@@ -18,7 +18,7 @@ use cairn_sdk::client::Client;
 use cairn_sim::cluster::Cluster;
 use cairn_sim::host::clock::FROZEN_PPM;
 use cairn_sim::host::timer::sleep;
-use cairn_sim::host::world::World;
+use cairn_sim::host::world::{Down, World};
 use cairn_sim::oracle::watch::Watch;
 use cairn_sim::plan::Plan;
 use cairn_sim::plan::fault::{Fault, Links, Place};
@@ -273,12 +273,10 @@ fn a_host_is_replaced_by_one_that_is_another_member() {
     assert!(voters.as_ref().is_some_and(|voters| voters.len() == 3 && !voters.contains(&first)), "{seen:?}");
 }
 
-/// Corrupts the disk of a member that holds 400 kB in 200 rows, and waits until its host is replaced. Returns the
-/// number of damaged pages or rows, and why the node refused to start.
-fn rotten(damage: Damage) -> (u64, String) {
-    // Rows are in the state's file after a clean shutdown. After a kill they are mostly only in the log.
-    let stopped = damage == Damage::Row;
-    let rot = Fault::Rot { node: 1, damage, files: Files::All, permille: 1_000, stopped, down: 2 * SECOND };
+/// Corrupts the disk of a member that holds 400 kB in 200 rows, and waits until it has healed or its host is replaced.
+/// Returns the number of damaged pages or rows, and whether the member has healed.
+fn rotten(damage: Damage) -> (u64, bool) {
+    let rot = Fault::Rot { node: 1, damage, files: Files::All, permille: 1_000, stopped: true, down: 2 * SECOND };
     simulate(move |world| async move {
         let cluster = cluster(world, Plan::quiet(3), true).await;
         for number in 0..200_u64 {
@@ -291,22 +289,23 @@ fn rotten(damage: Damage) -> (u64, String) {
         assert!(member.is_rotten() && !member.host.is_up());
         let rotten = member.host.disk.counts().rotten;
         faulty.await.unwrap();
-        until(|| !member.is_rotten() && member.id().is_some_and(|id| Some(id) != first)).await;
+        until(|| member.id().is_some()).await;
         cluster.world.network.set_wiretap(None);
-        (rotten, cluster.world.fail_stops()[0].why.clone())
+        member.host.down(Down::Kill);
+        (rotten, member.id() == first && member.host.disk.boot().size(cairn_state::machine::SET_ASIDE).is_ok())
     })
 }
 
 #[test]
 fn pages_of_a_rotten_disk_are_damaged_and_its_host_is_replaced() {
-    let (pages, _) = rotten(Damage::Flipped);
-    assert!(pages > 100, "of 400 kB, {pages} pages");
+    let (pages, has_healed) = rotten(Damage::Flipped);
+    assert!(pages > 100 && !has_healed, "of 400 kB, {pages} pages");
 }
 
 #[test]
 fn rows_that_rotted_before_they_were_written_are_noticed_by_their_digest_alone() {
-    let (rows, why) = rotten(Damage::Row);
-    assert!(rows >= 200 && why.contains("its rows do not match its digest"), "{rows} rows: {why}");
+    let (rows, has_healed) = rotten(Damage::Row);
+    assert!(rows >= 200 && has_healed, "{rows} rows");
 }
 
 #[test]

@@ -10,6 +10,7 @@ use cairn_drivers::{DataDir, FreshDir};
 use cairn_model::error::Context as _;
 use cairn_model::limits::FILE_PIECE_BYTES;
 use cairn_model::proto::v1::File;
+use cairn_node::needed_blobs::Needed;
 use cairn_node::salvage::blobs_of_backup;
 use cairn_sdk::client::{Client, ClientError};
 
@@ -45,22 +46,22 @@ pub(super) async fn write(
     backup: &mut BackupFile<'_>,
     scratch: &Path,
 ) -> Result<(), Failure> {
-    for (file, user) in add_state(client, serializable, backup, scratch).await? {
-        if !add_blob(client, &file, backup).await? {
-            tell!("warning: no server that answers has {:.200} of {user}", file.name);
+    for blob in add_state(client, serializable, backup, scratch).await? {
+        if !add_blob(client, &blob.file, backup).await? && !blob.is_for_revert {
+            tell!("warning: no server that answers has {:.200} of {}", blob.file.name, blob.user);
             backup.write(&bundle::frame(bundle::MISSING))?;
         }
     }
     Ok(backup.write(&bundle::END)?)
 }
 
-/// Returns the blobs that the state needs, each with a job or task that needs it.
+/// Returns the blobs that the state needs.
 async fn add_state(
     client: &Client,
     serializable: bool,
     to: &mut BackupFile<'_>,
     scratch: &Path,
-) -> Result<Vec<(File, String)>, Failure> {
+) -> Result<Vec<Needed>, Failure> {
     let path = scratch.join("backup");
     let what = || "read the saved state".into();
     let mut state = BackupFile::create(&path, &[])?;

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use cairn_cli::{Failure, Output, output, say, tell};
 use cairn_drivers::DataDir;
 use cairn_drivers::FreshDir;
+use cairn_drivers::storage::{bundle, user_files};
 use cairn_model::error::{Context as _, Fault};
 use cairn_model::io::Disk;
+use cairn_model::limits::FILE_PIECE_BYTES;
 use cairn_node::salvage::{self, Unusable};
 use cairn_state::check::Report;
 use cairn_state::progress::Position;
@@ -53,9 +55,16 @@ pub struct Salvage {
     /// has acknowledged it
     #[arg(long, value_name = "INDEX[:NUMBER]")]
     skip: Vec<Position>,
-    /// Use the last checkpoint alone, if the log is damaged. All later changes are lost
+    /// Use the last checkpoint alone, if the log is damaged. All later changes are lost; after an orderly stop there
+    /// are none
     #[arg(long, conflicts_with = "skip")]
     state_only: bool,
+    /// Save every row that decodes, although the state file is damaged beyond repair. What may be wrong or missing is listed
+    #[arg(long)]
+    accept_damage: bool,
+    /// Leave out the programs and images that jobs need
+    #[arg(long)]
+    without_blobs: bool,
     #[command(flatten)]
     encryption: Encryption,
 }
@@ -71,6 +80,7 @@ impl Salvage {
         copy.copy_member(&self.data_dir).context(what)?;
         let copy: Arc<dyn Disk> = Arc::new(copy);
         let mut member = self.open(&copy).context(what)?;
+        self.report_damage(&member)?;
         let describe =
             |skip: &Position| member.describe(*skip).map_err(|why| Failure::usage(format!("--skip {skip}: {why}")));
         for command in self.skip.iter().map(describe).collect::<Result<Vec<_>, _>>()?.concat() {
@@ -85,7 +95,7 @@ impl Salvage {
         }
         member.replay(&self.skip).context(what)?;
         let mut file = BackupFile::create(&self.file, &recipients)?;
-        member.save(&mut |bytes| file.write(bytes))?;
+        self.write(&member, &mut file)?;
         let checked = file.finish()?;
         super::print(&self.file, &checked, output);
         let term = checked.term;
@@ -96,17 +106,69 @@ impl Salvage {
         Ok(())
     }
 
+    fn report_damage(&self, member: &salvage::Salvage) -> Result<(), Fault> {
+        let Some(damage) = &member.damage else { return Ok(()) };
+        tell!("warning: {damage}");
+        let Report { findings, count } = &member.doubts;
+        if *count == 0 {
+            tell!("the state was recovered exactly, from the log or with its checksums");
+            return Ok(());
+        }
+        for finding in findings {
+            tell!("warning: {finding}");
+        }
+        if *count > findings.len() as u64 {
+            tell!("warning: {} more findings are not shown", count - findings.len() as u64);
+        }
+        if self.accept_damage {
+            return Ok(());
+        }
+        Err(Fault::new(
+            "the state cannot be recovered exactly, so nothing was saved. Salvage another member, or save what is left with \
+             --accept-damage",
+        ))
+    }
+
+    /// Writes the state, and the blobs that it needs from the data directory.
+    fn write(&self, member: &salvage::Salvage, file: &mut BackupFile<'_>) -> Result<(), Fault> {
+        let blobs = if self.without_blobs { Ok(Vec::new()) } else { member.blobs() };
+        let blobs = blobs.context(|| "list the blobs of its jobs; --without-blobs leaves them out".into())?;
+        if blobs.is_empty() {
+            return member.save(&mut |bytes| file.write(bytes));
+        }
+        // The state's length comes before the state.
+        let mut length = 0;
+        member.save(&mut |bytes| {
+            length += bytes.len() as u64;
+            Ok(())
+        })?;
+        file.write(&bundle::head(length))?;
+        member.save(&mut |bytes| file.write(bytes))?;
+        for blob in blobs {
+            if let Some(path) = bundle::intact_blob(&self.data_dir, &blob.file.hash) {
+                file.write(&bundle::frame(blob.file.hash.as_bytes()))?;
+                for piece in user_files::pieces(&path, FILE_PIECE_BYTES) {
+                    file.write(&bundle::frame(&piece.context(|| format!("read {}", path.display()))?))?;
+                }
+                file.write(&bundle::END)?;
+            } else if !blob.is_for_revert {
+                tell!(
+                    "warning: {:.200} of {} is missing or damaged; run that from its file again",
+                    blob.file.name,
+                    blob.user
+                );
+                file.write(&bundle::frame(bundle::MISSING))?;
+            }
+        }
+        file.write(&bundle::END)
+    }
+
     fn open(&self, copy: &Arc<dyn Disk>) -> Result<salvage::Salvage, Fault> {
         if self.state_only {
             return salvage::Salvage::of_state(copy);
         }
         match salvage::Salvage::open(copy) {
-            Ok((member, replaced)) => {
-                if let Some(fault) = replaced {
-                    tell!("warning: applying the whole log, because the state is unusable: {fault}");
-                }
-                Ok(member)
-            }
+            Ok(member) => Ok(member),
             Err(Unusable::Log(fault)) => Err(Fault::new(format!(
                 "{fault}. Salvage another member, or give up the changes since the last checkpoint with --state-only"
             ))),

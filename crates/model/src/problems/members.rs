@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Kind, Problem, RUNBOOKS, Subject};
+use super::{Kind, Problem, RECOVERY, RUNBOOKS, Subject};
+use crate::error_text::STATE_DAMAGED;
 use crate::ids::{ClusterId, NodeId};
 use crate::io::{ChannelError, Elapsed};
 use crate::limits::CERTIFICATE_WARNING;
@@ -48,6 +49,14 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
         joined.filter_map(|member| Some((member, answers.get(&NodeId(member.id))?.err()?))).take(SILENT_MAX)
     {
         let (id, address) = (member.id, &member.address);
+        if why.contains(STATE_DAMAGED) {
+            let text = format!(
+                "The state file of member {id} is damaged. The member serves nothing until the leader has sent it a new \
+                 state. If this lasts, read its log, and see {RECOVERY}#a-damaged-disk"
+            );
+            problems.push(Problem::new(Kind::DiskDamaged, Subject::Member, id, text));
+            continue;
+        }
         let (kind, subject, role) = match is_server(member) {
             true => (Kind::MemberUnreachable, Subject::Member, "server"),
             false => (Kind::WorkerOffline, Subject::Worker, "worker"),
@@ -77,6 +86,9 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
         }
         if !is_from(*id, status, own) {
             continue;
+        }
+        if !own.disk_damage.is_empty() {
+            problems.push(Problem::new(Kind::DiskDamaged, Subject::Member, id, own.disk_damage.clone()));
         }
         if let Some(free) = own.short_of_space {
             let what = if id.0 == status.leader { "puts and tasks are refused" } else { "it must not lead" };

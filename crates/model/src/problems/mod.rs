@@ -11,6 +11,8 @@ use crate::rules::{task, workflow};
 
 /// The page that problems refer to: in the repository, and below /usr/share/doc/cairn.
 pub const RUNBOOKS: &str = "docs/guides/runbooks.md";
+/// The page on faulty hardware, in the same places.
+pub const RECOVERY: &str = "docs/guides/recovery.md";
 
 /// Defines an enum whose variants have public names.
 macro_rules! named {
@@ -38,6 +40,7 @@ named! {
         Alarm = "alarm",
         StatesDiffer = "states_differ",
         Damaged = "damaged",
+        DiskDamaged = "disk_damaged",
         BlobMissing = "blob_missing",
         DiskShort = "disk_short",
         QuotaNear = "quota_near",
@@ -67,9 +70,9 @@ named! {
 }
 
 impl Kind {
-    /// True for a missing leader, an alarm, diverged states and low disk space.
+    /// True for a missing leader, an alarm, diverged states, and a damaged or full disk.
     pub fn is_critical(self) -> bool {
-        matches!(self, Self::NoLeader | Self::Alarm | Self::StatesDiffer | Self::DiskShort)
+        matches!(self, Self::NoLeader | Self::Alarm | Self::StatesDiffer | Self::DiskDamaged | Self::DiskShort)
     }
 }
 

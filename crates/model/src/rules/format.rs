@@ -63,6 +63,8 @@ pub const WORDING: u32 = 8;
 pub const CODES: u32 = 9;
 /// The first format in which the key of a run that a job starts does not depend on the order of its entry's writes.
 pub const STABLE_RUN_KEYS: u32 = 9;
+/// The first format in which a member with a damaged state file asks the leader for a snapshot.
+pub const HEALING: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

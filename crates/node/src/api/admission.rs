@@ -49,6 +49,9 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// Path prefixes of the etcd API.
 const ETCDS: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
 
+/// Path prefix of Raft's own calls.
+const PEER: &str = "/cairn.v1.Peer/";
+
 /// Path of etcd's watch call.
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
@@ -251,6 +254,9 @@ async fn admitted_as(server: &Server, parts: &Parts, path: &str) -> Result<Calle
     let credential = token.as_ref().and_then(credential);
     let is_member = is_member && credential.is_none();
     let need = if path == METRICS && !is_member { Need::Metrics } else { need(path) };
+    if need != Need::Nothing && !path.starts_with(PEER) || path == LOG_IN {
+        server.check_state()?;
+    }
     // The forwarding member has already authenticated the original caller.
     let by_member = need == Need::Member || parts.headers.contains_key(FORWARDED);
     match need {

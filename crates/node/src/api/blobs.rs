@@ -1,11 +1,11 @@
 //! Blobs, such as artifacts and VM images: clients upload them, servers replicate them, and workers download them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_model::error::AuthReject;
 use cairn_model::error::Reject;
-use cairn_model::error::{AuthReject, Fault};
 use cairn_model::ids::NodeId;
 use cairn_model::io::FORWARDED;
 use cairn_model::io::as_member;
@@ -21,14 +21,15 @@ use cairn_server::forward::not_done;
 use cairn_server::{Caller, Server, internal};
 use cairn_state::command::{self, Checked};
 use cairn_state::namespace::blobs;
-use cairn_state::table::View;
-use cairn_state::{format, job, task};
+use cairn_state::{format, task};
 use cairn_worker::Desired;
 use cairn_worker::blobs::{BlobStore, no_space, pieces};
 use cairn_worker::downloads::fetch;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, FuturesUnordered};
 use tonic::{Request, Response, Status, Streaming};
+
+use crate::needed_blobs::{self, Needed};
 
 /// How long another server may take to fetch a blob.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1_800);
@@ -154,14 +155,15 @@ impl FilesService {
         Ok(Ok(()))
     }
 
-    /// The blobs that jobs and tasks may still need, and that are not here. Looking for one protects it from eviction.
-    async fn lacking(&self) -> Result<Vec<(File, String)>, Status> {
+    /// The blobs that jobs and tasks may still need, and that are not here.
+    async fn lacking(&self) -> Result<Vec<Needed>, Status> {
         let Some(store) = &self.0.files else { return Ok(Vec::new()) };
         let (_, rows) = self.0.reader.view().map_err(internal)?;
         // It reads all jobs and live tasks, which is too much for the runtime's thread.
         let lacking = store.ask(move |files| {
-            let needed = needed(&rows).unwrap_or_default().into_values();
-            Ok(needed.filter(|(file, _)| !files.has(&file.hash).unwrap_or(false)).collect())
+            let mut needed = needed_blobs::list(&rows).map_err(std::io::Error::other)?;
+            needed.retain(|blob| !files.has(&blob.file.hash).unwrap_or(false));
+            Ok(needed)
         });
         lacking.await.map_err(|error| Status::unavailable(error.to_string()))
     }
@@ -171,12 +173,14 @@ impl FilesService {
         while let Some(store) = &self.0.files {
             let _ = self.0.io.clock.timeout(REPAIR_PERIOD, self.0.blobs_wanted.notified()).await;
             let mut lost = BTreeSet::new();
-            for (file, user) in
+            for Needed { file, user, is_for_revert } in
                 self.lacking().await.unwrap_or_default().into_iter().filter(|_| self.check_floor().is_ok())
             {
                 if let Err(failure) = fetch(&self.0.io, &*self.0, store, &file, &Default::default()).await {
                     tracing::info!(file = file.name, why = failure.text, "cannot replicate a blob");
-                    lost.extend((failure.is_lost && lost.len() < LOST_MAX).then_some(user));
+                    if failure.is_lost && !is_for_revert && lost.len() < LOST_MAX {
+                        lost.insert(user);
+                    }
                 }
             }
             *self.0.lacking_blobs.lock().expect("no code panics while it holds the names") = lost;
@@ -187,7 +191,7 @@ impl FilesService {
     /// from here.
     pub(super) async fn check_removal(&self, member: &Member) -> Result<(), Status> {
         let (io, Ok(address)) = (&self.0.io, member.address.parse()) else { return Ok(()) };
-        for (file, user) in self.lacking().await? {
+        for Needed { file, user, .. } in self.lacking().await? {
             let mut client = FilesClient::new(io.network.connect(&address));
             let asked = client.find(as_member(FindFile { hash: file.hash, fetch: None }));
             // A dead server has nothing to give.
@@ -221,16 +225,6 @@ pub(super) async fn check_sizes(server: &Server, kind: &Kind) -> Result<(), Stat
     wrong.ok().flatten().map_or(Ok(()), |file| {
         Err(Status::invalid_argument(format!("{}: the blob has more than the stated {} bytes", file.name, file.bytes)))
     })
-}
-
-/// The needed blobs by hash, each with one of those who need it.
-pub(crate) fn needed(rows: &View) -> Result<BTreeMap<String, (File, String)>, Fault> {
-    let keyed = |file: File, user: String| (file.hash.clone(), (file, user));
-    let mut needed: BTreeMap<_, _> = task::live_files(rows)?.into_iter().map(|it| keyed(it, "a task".into())).collect();
-    for job in job::all(rows)? {
-        needed.extend(blobs::of_job(rows, &job)?.into_iter().map(|file| keyed(file, format!("the job {}", job.name))));
-    }
-    Ok(needed)
 }
 
 #[tonic::async_trait]

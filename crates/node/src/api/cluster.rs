@@ -106,6 +106,7 @@ impl ClusterService {
                 .map(|id| id.0)
                 .collect(),
             backups: super::backups::status(&self.0),
+            disk_damage: crate::scrub::describe_damage(&self.0),
             executors: head.executors,
             registered_executors: self.0.reader.executors().versions(),
         })

@@ -50,7 +50,8 @@ impl PeerService {
 
     /// Refuses a removed member with an error that says so. An unknown sender is accepted, because it may be joining.
     fn check_member(&self, id: NodeId) -> Result<(), Status> {
-        if self.0.raft.knows(id) {
+        // A corrupt state cannot tell, and the sender may be the leader that will replace it.
+        if self.0.raft.knows(id) || self.0.reader.check().is_err() {
             return Ok(());
         }
         let (_, rows) = self.0.reader.view().map_err(internal)?;

@@ -63,7 +63,7 @@ async fn ailment(node: &Server, checks: &[Check], excluded: &[&str]) -> Option<&
     let head = node.reader.view().map(|(head, _)| head).ok();
     for check in checks.iter().filter(|check| !excluded.contains(&check.name())) {
         let fine = match check {
-            Check::Space => head.as_ref().is_some_and(|head| head.alarms_no_space == 0) && !node.is_short_of_space(),
+            Check::Space => head.as_ref().is_none_or(|head| head.alarms_no_space == 0) && !node.is_short_of_space(),
             Check::Corruption(_) => head.as_ref().is_some_and(|head| head.alarms_corrupt == 0),
             Check::State => head.is_some(),
             Check::Majority => node.read_barrier(node.io.clock.now() + PATIENCE).await.is_ok(),
@@ -128,9 +128,10 @@ async fn health(node: Asking, request: Request) -> Response {
     .await
 }
 
-/// A member is live if it can read its local state. A restart would not fix any other failure.
+/// A member is live if it answers. One that cannot read its state stops or heals by itself, and a restart would only
+/// interrupt the healing.
 async fn livez(node: Asking, request: Request) -> Response {
-    probe(node, request, &[Check::State], told).await
+    probe(node, request, &[], told).await
 }
 
 /// A member is ready if a linearizable read succeeds and no corruption alarm is raised.

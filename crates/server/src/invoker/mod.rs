@@ -33,7 +33,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_model::error::Fault;
 use cairn_model::ids::Index;
-use cairn_model::io::TaskHandle;
+use cairn_model::io::{RngStream, TaskHandle};
 use cairn_model::limits::{
     CONTROL_PERIOD, DEPLOYMENT_ATTEMPTS_MAX, HOST_LEASE, HOST_RENEWAL, RUN_NEWS_MAX, RUN_PAGE_BYTES, SCHEDULE_PAUSE,
     TICK, WORKER_ATTEMPT,
@@ -68,12 +68,18 @@ pub struct Invoker {
 }
 
 impl Invoker {
-    /// Spawns the invoker's task; a fault in it stops the member. [`Self::stop`] waits up to `grace` for steps.
+    /// Spawns the invoker's task; a fault in it, other than a corruption, stops the member.
+    /// [`Self::stop`] waits up to `grace` for steps.
     pub fn start(server: &Arc<Server>, grace: Duration) -> Self {
-        let ((stop, stopping), (end, ended), shared) = (oneshot::channel(), oneshot::channel(), server.clone());
+        let ((stop, mut stopping), (end, ended), shared) = (oneshot::channel(), oneshot::channel(), server.clone());
         let work = async move {
-            if let Err(fault) = serve(&shared, stopping, grace).await {
-                shared.io.spawn.fail_stop(fault);
+            let mut ids = shared.io.rng.stream(&format!("invoker {:?}", shared.io.clock.wall()));
+            while let Err(fault) = serve(&shared, &mut ids, &mut stopping, grace).await {
+                tokio::select! {
+                    biased;
+                    survives = shared.survives(fault) => if !survives { break },
+                    _ = &mut stopping => break,
+                }
             }
             let _ = end.send(());
         };
@@ -87,8 +93,12 @@ impl Invoker {
     }
 }
 
-async fn serve(server: &Arc<Server>, mut stop: oneshot::Receiver<()>, grace: Duration) -> Result<(), Fault> {
-    let mut ids = server.io.rng.stream(&format!("invoker {:?}", server.io.clock.wall()));
+async fn serve(
+    server: &Arc<Server>,
+    ids: &mut RngStream,
+    mut stop: &mut oneshot::Receiver<()>,
+    grace: Duration,
+) -> Result<(), Fault> {
     loop {
         let host = Arc::new(Host {
             server: server.clone(),
@@ -114,7 +124,9 @@ async fn serve(server: &Arc<Server>, mut stop: oneshot::Receiver<()>, grace: Dur
         runs.active.values().for_each(|active| active.changed.notify_one());
         tokio::select! {
             biased;
-            followed = runs.follow() => followed?,
+            followed = runs.follow() => if let Err(fault) = followed && !fault.is_corruption() {
+                server.io.spawn.fail_stop(fault);
+            },
             () = host.keep_lease() => {}
             () = server.io.clock.sleep(grace) => {}
         }
@@ -269,9 +281,9 @@ struct Runs {
     after: u64,
     sites: BTreeMap<u32, Queue>,
     active: BTreeMap<u64, Active>,
-    /// The number and the fencing token of each attempt that has ended. `active` bounds them.
-    done: mpsc::UnboundedSender<(u64, u64)>,
-    finished: mpsc::UnboundedReceiver<(u64, u64)>,
+    /// The number and the fencing token of each attempt that has ended, or its fault. `active` bounds them.
+    done: mpsc::UnboundedSender<Result<(u64, u64), Fault>>,
+    finished: mpsc::UnboundedReceiver<Result<(u64, u64), Fault>>,
 }
 
 fn needs_attempt(run: &Run, host: u64) -> bool {
@@ -306,7 +318,7 @@ impl Runs {
                 biased;
                 Some(first) = self.finished.recv() => {
                     let mut next = Some(first);
-                    while let Some((number, fence)) = next {
+                    while let Some((number, fence)) = next.transpose()? {
                         self.remove(number, |active| active.fence == fence);
                         next = self.finished.try_recv().ok();
                     }
@@ -369,10 +381,8 @@ impl Runs {
                     (self.host.clone(), queue.site.clone(), self.done.clone(), Arc::new(Notify::new()));
                 let notified = changed.clone();
                 let work = async move {
-                    match host.attempt(&site, &run, &notified).await {
-                        Ok(()) => drop(done.send((number, fence))),
-                        Err(fault) => host.server.io.spawn.fail_stop(fault),
-                    }
+                    let ended = host.attempt(&site, &run, &notified).await;
+                    let _ = done.send(ended.map(|()| (number, fence)));
                 };
                 let _task = self.host.server.io.spawn.spawn("attempt", Box::pin(work));
                 queue.load += weight;

@@ -18,17 +18,19 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use cairn_model::entry::Step;
 use cairn_model::error::{Context, Fault};
+use cairn_model::ids::Index;
 use cairn_model::io::Disk;
 use cairn_model::limits::{CHECKPOINT_BYTES_MAX, DEFRAGMENT_CHANGES_MAX, DEFRAGMENT_ROUNDS_MAX};
 use cairn_model::proto::v1;
 use cairn_model::table::{Read, TABLES, Table};
-use redb::{Database, Durability};
+use redb::Durability;
 
 use super::reader::StateReader;
 use super::snapshot;
 use crate::rows::view::View;
 use crate::storage::changes::Changes;
-use crate::storage::database::{self, HEAD, open_database, read_head, remove_file};
+use crate::storage::database::{self, HEAD, StateFile, read_head, remove_file};
+use crate::storage::verified::Integrity;
 use crate::storage::{self, Rows, make_tables};
 
 /// The name of the new file. It has the prefix of all state files.
@@ -43,8 +45,8 @@ pub(crate) enum Noted {
     /// No defragmentation is running, or the state being copied was replaced.
     #[default]
     Off,
-    /// The changed rows that must be copied again.
-    On(Changes),
+    /// The changed rows that must be copied again, and the checksums of the new file.
+    On(Changes, Arc<Integrity>),
     /// Too many rows have changed.
     TooMany,
 }
@@ -55,13 +57,13 @@ impl Noted {
         remove_file(disk, NEW_FILE)?;
         match std::mem::take(self) {
             Self::TooMany => Ok(Step::TooMany),
-            Self::On(_) | Self::Off => Ok(Step::Replaced),
+            Self::On(..) | Self::Off => Ok(Step::Replaced),
         }
     }
 
     /// Records committed changes.
     pub(crate) fn add(&mut self, changed: Changes) {
-        if let Self::On(changes) = self {
+        if let Self::On(changes, _) = self {
             changes.extend(changed);
             if changes.len() > DEFRAGMENT_CHANGES_MAX {
                 *self = Self::TooMany;
@@ -109,7 +111,7 @@ pub struct Defragmenter {
 
 /// A copy in progress.
 struct Copy {
-    db: Database,
+    db: StateFile,
     digest: u64,
     /// The table being copied and the key to resume after; `None` once all tables are copied.
     next: Option<(usize, Bound<Vec<u8>>)>,
@@ -138,13 +140,13 @@ impl Defragmenter {
 
     fn try_step(&mut self, step_bytes: usize) -> Result<Step, Fault> {
         let Some(copy) = &mut self.copy else {
-            self.copy = Some(Copy::begin(&*self.disk)?);
-            *self.notes.lock() = Noted::On(Changes::new());
+            let copy = self.copy.insert(Copy::begin(&*self.disk)?);
+            *self.notes.lock() = Noted::On(Changes::new(), copy.db.integrity.clone());
             return Ok(Step::More);
         };
         let changes = match &mut *self.notes.lock() {
-            Noted::On(changes) if copy.next.is_none() => Some(std::mem::take(changes)),
-            Noted::On(_) => None,
+            Noted::On(changes, _) if copy.next.is_none() => Some(std::mem::take(changes)),
+            Noted::On(..) => None,
             noted @ (Noted::Off | Noted::TooMany) => {
                 self.copy = None;
                 return noted.give_up(&*self.disk);
@@ -176,7 +178,7 @@ fn what() -> String {
 impl Copy {
     fn begin(disk: &dyn Disk) -> Result<Self, Fault> {
         remove_file(disk, NEW_FILE)?;
-        let db = open_database(disk, NEW_FILE)?;
+        let db = StateFile::open(disk, NEW_FILE, Index(0))?;
         Ok(Self { db, digest: 0, next: Some((0, Bound::Unbounded)), rounds: 0, since_durable: 0 })
     }
 

@@ -10,9 +10,11 @@ pub mod defragment;
 pub mod digests;
 mod dispatch;
 pub mod etcd;
+mod healing;
 pub mod meter;
 pub mod progress;
 mod reader;
+pub mod rescue;
 mod scan;
 pub mod snapshot;
 
@@ -20,7 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
 use bytes::Bytes;
-use cairn_model::consensus::StateMachine;
+use cairn_model::consensus::{CorruptionProbe, StateMachine};
 use cairn_model::entry::{Body, Entry, Outcome, Step};
 use cairn_model::error::{Context, Fault};
 use cairn_model::ids::{Address, Index, NodeId, Term};
@@ -50,8 +52,9 @@ use crate::rows::kv::KeyIndex;
 use crate::rows::member;
 use crate::rows::view::View;
 use crate::storage::changes::Changes;
-use crate::storage::database::{HEAD, STATE_PREFIX, damaged, open_checked, open_database, read_head};
-pub use crate::storage::database::{check_written, file_bytes, file_name, index_of_file};
+use crate::storage::database::{HEAD, STATE_PREFIX, StateFile, read_head, set_aside};
+pub use crate::storage::database::{SET_ASIDE, check_written, file_bytes, file_name, index_of_file, with_remedy};
+use crate::storage::verified::Integrity;
 use crate::storage::{self, Layers, Rows};
 
 /// A larger batch is worth a commit of its own, and bypasses the write buffer.
@@ -60,8 +63,6 @@ const BUFFERED_COMMANDS_MAX: usize = 32;
 /// The replicated state of one member. Owned by one thread; read through [`StateReader`]s by any.
 pub struct State {
     disk: Arc<dyn Disk>,
-    /// The file's name.
-    name: String,
     /// The current store, shared with readers.
     current: Current,
     store: Store,
@@ -138,9 +139,17 @@ impl State {
     /// The database is missing, cannot be opened, is in a newer format, or is corrupt. Every page's checksum and the
     /// digest of all rows are verified.
     pub fn open_upto(disk: Arc<dyn Disk>, installed: Index, newest: u32) -> Result<Self, Fault> {
+        Self::open_from(disk, installed, installed, newest).map_err(with_remedy)
+    }
+
+    /// Like [`Self::open_upto`], beside a log that has dropped the entries up to `compacted`.
+    ///
+    /// # Errors
+    /// See `open_upto`. A file that is damaged, or lacks those entries, is a [corruption](Fault::corruption).
+    pub fn open_from(disk: Arc<dyn Disk>, installed: Index, compacted: Index, newest: u32) -> Result<Self, Fault> {
         let name = file_name(installed);
         let what = || format!("open {name} in {}", disk.describe());
-        if installed > Index(0) {
+        if compacted > Index(0) {
             check_written(&*disk, installed)?;
         }
         for other in disk.list().context(what)? {
@@ -148,22 +157,25 @@ impl State {
                 disk.remove(&other).context(what)?;
             }
         }
-        let db = open_checked(&*disk, &name)?;
+        let db = StateFile::open(&*disk, &name, compacted)?;
         let head = Self::load(&*disk, &name, &db, newest)?;
         disk.sync_dir().context(what)?;
         let layers = Layers::of(&Arc::new(db))?;
         let Scanned { digest, index } = scan(&*disk, &layers, head.compacted)?;
-        // Page checksums miss a row that was corrupted at run time and then rewritten with its page.
+        // Page checksums miss a row that was wrong before its page was written: through bad memory, or because a released
+        // version has copied it from a damaged page.
         if digest != head.rows_digest {
             sometimes!("the rows of a state were not those that its digest counts");
-            // Closing the database would write to it, and destroy evidence.
-            std::mem::forget(layers);
-            return Err(damaged(&*disk, &name, "its rows do not match its digest"));
+            layers.db().integrity.condemn("its rows do not match its digest".into());
         }
+        layers.db().check()?;
+        Self::over(disk, layers, head, index?, newest)
+    }
 
+    fn over(disk: Arc<dyn Disk>, layers: Layers, head: v1::Head, index: KeyIndex, newest: u32) -> Result<Self, Fault> {
         let durable = Index(head.applied_index);
         let feed = Arc::new(Feed::default());
-        let store = Store::new(layers, &head, index?, &feed)?;
+        let store = Store::new(layers, &head, index, &feed)?;
         feed.reset(durable, &member::all(store.view())?);
         let current = Arc::new(Mutex::new(store.clone()));
         let since_durable = 0;
@@ -175,8 +187,6 @@ impl State {
             interrupted: Position::noted(&*disk),
             digests,
             disk,
-            name,
-
             current,
             store,
             feed,
@@ -227,7 +237,7 @@ impl State {
     }
 
     /// Switches the state and its readers to the snapshot that [`crate::snapshot::Import`] built at `index`, and
-    /// deletes the previous file.
+    /// deletes the previous file, or sets it aside if it is damaged.
     ///
     /// # Errors
     /// The database cannot be opened or is not of that index; this member must stop.
@@ -236,7 +246,7 @@ impl State {
         if index > Index(0) {
             check_written(&*self.disk, index)?;
         }
-        let db = open_database(&*self.disk, &name)?;
+        let db = StateFile::open(&*self.disk, &name, Index(0))?;
         let head = Self::load(&*self.disk, &name, &db, self.newest)?;
         if head.applied_index != index.0 {
             return Err(Fault::new(format!("{name} holds the state at {}", head.applied_index)));
@@ -246,13 +256,21 @@ impl State {
         let keys = KeyIndex::load(&layers, head.compacted)?;
         let installed = Store::new(layers, &head, keys, &self.feed)?;
         self.feed.reset(index, &member::all(installed.view())?);
+        let before = self.file().clone();
         self.go_over_to(installed);
         self.digests.extend([(index, head_digest(&head))]);
         self.feed.wake();
         *self.notes.lock() = Noted::Off;
         (self.head, self.durable, self.since_durable) = (head, index, 0);
-        let before = std::mem::replace(&mut self.name, name);
-        self.disk.remove(&before).context(|| format!("remove {before} in {}", self.disk.describe()))
+        if before.check().is_err() {
+            sometimes!("a snapshot replaced a damaged state");
+            return set_aside(&*self.disk, &before.name);
+        }
+        self.disk.remove(&before.name).context(|| format!("remove {} in {}", before.name, self.disk.describe()))
+    }
+
+    fn file(&self) -> &Arc<StateFile> {
+        self.store.view().layers.db()
     }
 
     /// Shows readers the current head with these rows.
@@ -281,12 +299,12 @@ impl State {
     /// The copy's digest differs from the state's, or the file could not be replaced; this member must stop.
     pub fn go_over(&mut self) -> Result<Step, Fault> {
         let what = || format!("switch to {NEW_FILE} in {}", self.disk.describe());
-        let changes = match &mut *self.notes.lock() {
-            Noted::On(changes) => std::mem::take(changes),
+        let (changes, integrity) = match &mut *self.notes.lock() {
+            Noted::On(changes, integrity) => (std::mem::take(changes), integrity.clone()),
             noted @ (Noted::Off | Noted::TooMany) => return noted.give_up(&*self.disk),
         };
         *self.notes.lock() = Noted::Off;
-        let (db, written) = match self.write_rest(&changes) {
+        let (mut db, written) = match self.write_rest(&changes, integrity) {
             Ok(written) => written,
             Err(fault) => return not_written(&fault, &*self.disk),
         };
@@ -296,7 +314,7 @@ impl State {
             return Err(Fault::because(what(), why.as_str()));
         }
         sometimes!("a state that was written anew is to take the old one's place");
-        self.disk.rename(NEW_FILE, &self.name).context(what)?;
+        db.rename(&*self.disk, &self.file().name).context(what)?;
         sometimes!("a state that was written anew has taken the old one's place");
         self.disk.sync_dir().context(what)?;
         self.publish(Layers::of(&Arc::new(db))?, self.store.view().auth().clone());
@@ -306,9 +324,9 @@ impl State {
 
     /// Durably writes the remaining changes and the head to the new file. Returns that database and the digest of its
     /// rows.
-    fn write_rest(&self, changes: &Changes) -> Result<(Database, u64), Fault> {
+    fn write_rest(&self, changes: &Changes, integrity: Arc<Integrity>) -> Result<(StateFile, u64), Fault> {
         let what = || format!("write the rest of {NEW_FILE}");
-        let db = open_database(&*self.disk, NEW_FILE)?;
+        let db = StateFile::reopen(&*self.disk, NEW_FILE, integrity)?;
         let (_, view) = self.reader().view()?;
         let txn = db.begin_write().context(what)?;
         let digest = {
@@ -364,10 +382,13 @@ impl State {
     ///
     /// # Errors
     /// The database failed, or an entry is not one that this version can apply. The state is as before; this member
-    /// must stop.
+    /// must stop, unless the fault is a [corruption](Fault::corruption).
     pub fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, Fault> {
+        self.file().check()?;
         let result = self.apply_batch(entries);
         if result.is_err() {
+            // The entry is not to blame for a corruption.
+            self.file().check().inspect_err(|_| self.disk.set_note([0; 16]))?;
             // The rows were rolled back, so rebuild the index to match.
             let index = KeyIndex::load(self.store.view(), self.head.compacted)?;
             *self.store.view().index().write().expect("no code panics while it holds the index") = index;
@@ -415,7 +436,7 @@ impl State {
         let notes = self.notes.clone();
         let mut noted = notes.lock();
         let txn = OnceLock::new();
-        let mut rows = self.store.rows(&txn).noting(matches!(*noted, Noted::On(_)));
+        let mut rows = self.store.rows(&txn).noting(matches!(*noted, Noted::On(..)));
         if entries.iter().map(commands_in).sum::<usize>() > BUFFERED_COMMANDS_MAX {
             rows.spill()?;
         }
@@ -461,13 +482,19 @@ impl State {
             outcomes.push(Outcome { replies, digest: head_digest(&apply.head) });
         }
         let Apply { mut rows, head, auth, changes, has_met_damage, .. } = { apply };
+        // A command may have taken a failed read for a missing row.
+        self.file().check()?;
         self.disk.set_note([0; 16]);
         let since = head.applied_index - self.durable.0;
         // A start with the wrong executors is refused only by what the durable state says.
         let has_enabled =
             head.executors.iter().map(|it| it.version).ne(self.head.executors.iter().map(|it| it.version));
-        let checkpoint =
-            has_enabled || since >= CHECKPOINT_ENTRIES_MAX || self.since_durable + bytes >= CHECKPOINT_BYTES_MAX;
+        // Likewise, the durable format tells a member that starts on a damaged file whether it can heal.
+        let has_raised = head.format != self.head.format;
+        let checkpoint = has_enabled
+            || has_raised
+            || since >= CHECKPOINT_ENTRIES_MAX
+            || self.since_durable + bytes >= CHECKPOINT_BYTES_MAX;
         if checkpoint {
             rows.spill()?;
         }
@@ -531,7 +558,7 @@ impl State {
         if self.durable.0 == self.head.applied_index {
             return Ok(());
         }
-        self.flush(true, |_| Ok(()))?;
+        self.flush(true, |_| Ok(())).map_err(|fault| self.file().explain(fault))?;
         self.note_durable();
         Ok(())
     }
@@ -611,9 +638,13 @@ impl StateMachine for State {
         self.last_upgrade()
     }
 
+    fn corruption_probe(&self) -> CorruptionProbe {
+        let reader = self.reader();
+        Box::new(move || reader.corruption())
+    }
+
     fn peers(&self) -> Result<BTreeMap<NodeId, Address>, Fault> {
-        let (_, rows) = self.reader().view()?;
-        let servers = member::servers(&rows)?.into_iter();
+        let servers = member::servers(self.store.view())?.into_iter();
         servers
             .map(|member| {
                 let address = member.address.parse().context(|| format!("read the address of member {}", member.id))?;

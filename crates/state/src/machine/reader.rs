@@ -62,7 +62,9 @@ impl StateReader {
 
     /// Returns the current view without copying its head.
     pub fn shared_view(&self) -> Result<Arc<(v1::Head, View)>, Fault> {
-        Ok(self.latest())
+        let latest = self.latest();
+        latest.1.layers.db().check()?;
+        Ok(latest)
     }
 
     /// Opens a view whose reads fail once the caller has cancelled.
@@ -70,11 +72,11 @@ impl StateReader {
     /// # Errors
     /// The database failed.
     pub fn view_while(&self, wanted: Wanted) -> Result<(v1::Head, View), Fault> {
-        let (head, view) = &*self.latest();
+        let (head, view) = &*self.shared_view()?;
         Ok((head.clone(), view.shown_while(wanted)))
     }
 
-    fn latest(&self) -> Arc<(v1::Head, View)> {
+    pub(super) fn latest(&self) -> Arc<(v1::Head, View)> {
         self.current.lock().expect("no code panics while it holds the database").latest.clone()
     }
 

@@ -15,14 +15,14 @@ use cairn_model::proto::v1;
 use cairn_model::rules::format;
 use cairn_model::table::{Read, TABLES};
 use prost::Message;
-use redb::{Database, Durability};
+use redb::Durability;
 
 use super::head_digest;
 use super::reader::StateReader;
 use crate::apply::{disconnect, tuple, volume};
 use crate::rows::member;
 use crate::schema::{MEMBERS, REPLIES, SESSIONS};
-use crate::storage::database::{HEAD, file_bytes, file_name, open_database, read_head, remove_file};
+use crate::storage::database::{HEAD, StateFile, file_bytes, file_name, read_head, remove_file};
 use crate::storage::{Layers, Rows, full_digest, make_tables};
 
 /// Passes the current state to `each` in chunks of about `chunk_bytes`, and returns its head.
@@ -88,7 +88,7 @@ pub fn room_for(disk: &dyn Disk, bytes: u64, floor: u64) -> Result<Result<(), St
 pub struct Import {
     disk: Arc<dyn Disk>,
     index: Index,
-    db: Database,
+    db: StateFile,
     head: Option<v1::Head>,
     rows_digest: u64,
     /// The table and key of the last row added.
@@ -103,7 +103,7 @@ impl Import {
     /// The disk or the database failed.
     pub fn begin(disk: Arc<dyn Disk>, index: Index) -> Result<Self, Fault> {
         remove(&*disk, index)?;
-        let db = open_database(&*disk, &file_name(index))?;
+        let db = StateFile::open(&*disk, &file_name(index), Index(0))?;
         Ok(Self { disk, index, db, head: None, rows_digest: 0, last: None, since_durable: 0 })
     }
 
@@ -112,6 +112,12 @@ impl Import {
     /// # Errors
     /// The chunk is malformed or out of order, or the database failed.
     pub fn add(&mut self, chunk: &[u8]) -> Result<(), ImportError> {
+        let added = self.add_rows(chunk);
+        self.db.check()?;
+        added
+    }
+
+    fn add_rows(&mut self, chunk: &[u8]) -> Result<(), ImportError> {
         let invalid = |why: String| Err(ImportError::Invalid(format!("a chunk of a snapshot: {why}")));
         let part = match v1::SnapshotPart::decode(chunk) {
             Ok(part) => part,
@@ -199,7 +205,7 @@ pub fn refound(
 ) -> Result<v1::Member, Fault> {
     let name = file_name(index);
     let what = || format!("found a new cluster with {name} in {}", disk.describe());
-    let db = open_database(disk, &name)?;
+    let db = StateFile::open(disk, &name, index)?;
     let txn = db.begin_write().context(what)?;
     let founder = {
         let mut table = txn.open_table(HEAD).context(what)?;

@@ -4,6 +4,7 @@
 //! change once they are released.
 
 mod access;
+mod kinds;
 mod objects;
 mod runs;
 mod store;
@@ -13,6 +14,7 @@ mod tuples;
 mod work;
 
 pub use self::access::*;
+pub use self::kinds::decodes;
 pub use self::objects::*;
 pub use self::runs::*;
 pub(crate) use self::store::*;

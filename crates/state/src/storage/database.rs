@@ -1,23 +1,34 @@
 //! The state's database files: their names, and the checks when one is opened.
 
+use std::io;
 use std::io::ErrorKind::{InvalidData, UnexpectedEof};
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cairn_model::error::{Context, Fault};
 use cairn_model::ids::Index;
 use cairn_model::io::{Disk, open_for_database};
-use cairn_model::limits::STATE_CACHE_BYTES;
 use cairn_model::proto::v1;
 use cairn_model::rules::format;
 use prost::Message;
-use redb::{Builder, Database, DatabaseError, ReadableTable, StorageBackend as _, StorageError, TableDefinition};
+use redb::backends::InMemoryBackend;
+use redb::{
+    Builder, Database, DatabaseError, ReadableTable, StorageBackend as _, StorageError, TableDefinition,
+    TableHandle as _,
+};
+
+use super::pages::{Commit, Header, Pages, invalid};
+use super::verified::{Integrity, VerifiedFile};
 
 /// The name prefix of state files.
 pub(crate) const STATE_PREFIX: &str = "state-";
 
-const REMEDY: &str = "If the others have a quorum, remove this member, run `cairn reset`, and join again; \
-    otherwise salvage another member, or restore a backup";
+/// The last state file that was replaced because it was damaged. It stays until an operator deletes it.
+pub const SET_ASIDE: &str = "damaged-state";
+
+const REMEDY: &str = "If other members have a quorum, remove this one, run `cairn reset`, and join again. Otherwise save \
+    its data with `cairn snapshot salvage`, and restore that";
 
 pub(crate) const HEAD: TableDefinition<'static, (), &[u8]> = TableDefinition::new("head");
 
@@ -63,78 +74,167 @@ pub fn check_written(disk: &dyn Disk, installed: Index) -> Result<(), Fault> {
     let name = file_name(installed);
     let what = || format!("read {name} in {}", disk.describe());
     if !disk.list().context(what)?.contains(&name) {
-        return Err(Fault::new(format!("{name} is missing in {}: was it removed? {REMEDY}", disk.describe())));
+        return Err(Fault::corruption(format!("{name} is missing in {}: was it removed?", disk.describe())));
     }
     let file = disk.open(&name).context(what)?;
     let mut first = [0];
     if file.len().context(what)? > 0 {
         file.read(0, &mut first).context(what)?;
     }
-    if first == [0] { Err(damaged(disk, &name, "it has no header")) } else { Ok(()) }
+    if first == [0] { Err(damaged(&label(disk, &name), "it has no header")) } else { Ok(()) }
 }
 
-pub(crate) fn damaged(disk: &dyn Disk, name: &str, why: impl std::fmt::Display) -> Fault {
-    Fault::new(format!("{name} in {} is damaged: {why}. {REMEDY}", disk.describe()))
+fn label(disk: &dyn Disk, name: &str) -> String {
+    format!("{name} in {}", disk.describe())
 }
 
-pub(crate) fn open_database(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
-    open_as_left(disk, name).map(|(db, _)| db)
+fn damaged(label: &str, why: impl std::fmt::Display) -> Fault {
+    Fault::corruption(format!("{label} is damaged: {why}."))
 }
 
-/// Opens a database, and also returns whether it was shut down cleanly. In that case redb has not verified its pages.
-fn open_as_left(disk: &dyn Disk, name: &str) -> Result<(Database, bool), Fault> {
-    let what = || format!("open {name} in {}", disk.describe());
-    let existed = disk.list().context(what)?.iter().any(|other| other == name);
-    // A state built from the first log entry can be rebuilt by replay.
-    let backend = open_for_database(disk, name, name == file_name(Index(0))).context(what)?;
-    let is_new = backend.len().context(what)? == 0;
-    if is_new && existed && name == file_name(Index(0)) {
-        tracing::warn!(
-            name,
-            place = disk.describe(),
-            "the state file has no header, and is rebuilt from the log; unless this node's \
-             first start was interrupted, check its disk"
-        );
+/// Adds to a corruption what an operator can do, if the member cannot heal by itself.
+pub fn with_remedy(fault: Fault) -> Fault {
+    if fault.is_corruption() { Fault::new(format!("{fault} {REMEDY}")) } else { fault }
+}
+
+/// Renames a damaged state file to [`SET_ASIDE`].
+pub(crate) fn set_aside(disk: &dyn Disk, name: &str) -> Result<(), Fault> {
+    let what = || format!("set aside {}", label(disk, name));
+    disk.rename(name, SET_ASIDE).context(what)?;
+    disk.sync_dir().context(what)
+}
+
+/// An open database whose pages are [verified](super::verified).
+pub(crate) struct StateFile {
+    db: Database,
+    pub(crate) name: String,
+    label: String,
+    pub(crate) integrity: Arc<Integrity>,
+}
+
+impl Deref for StateFile {
+    type Target = Database;
+
+    fn deref(&self) -> &Database {
+        &self.db
     }
-    let repaired = Arc::new(AtomicBool::new(false));
-    let mut builder = Builder::new();
-    builder.set_cache_size(STATE_CACHE_BYTES);
-    let note = repaired.clone();
-    builder.set_repair_callback(move |_| note.store(true, Ordering::Relaxed));
-    let db = builder.create_with_backend(backend).map_err(|error| match error {
-        DatabaseError::Storage(StorageError::Corrupted(why)) => damaged(disk, name, why),
+}
+
+impl StateFile {
+    /// Opens a database, or creates an empty one. Verifies every page first, and leaves a damaged file untouched.
+    ///
+    /// The state must have applied the entry `floor`. redb takes a damaged commit for a torn one, and falls back to the
+    /// commit before it, but the log may have dropped the entries between the two.
+    pub(crate) fn open(disk: &dyn Disk, name: &str, floor: Index) -> Result<Self, Fault> {
+        let label = label(disk, name);
+        let what = || format!("open {label}");
+        let existed = disk.list().context(what)?.iter().any(|other| other == name);
+        // A state built from the first log entry can be rebuilt by replay.
+        let is_first = name == file_name(Index(0));
+        let file =
+            VerifiedFile { file: open_for_database(disk, name, is_first).context(what)?, integrity: Arc::default() };
+        let is_new = file.len().context(what)? == 0;
+        if is_new && existed && is_first {
+            tracing::warn!(
+                name,
+                place = disk.describe(),
+                "the state file has no header, and is rebuilt from the log; unless this node's \
+                 first start was interrupted, check its disk"
+            );
+        }
+        if !is_new && let Err(error) = verify(&file, floor) {
+            sometimes!(error.kind() == InvalidData, "a state file was found damaged when it was opened");
+            return Err(open_failure(&label, error.into()));
+        }
+        Self::over(disk, name, file, is_new)
+    }
+
+    fn over(disk: &dyn Disk, name: &str, file: VerifiedFile, is_new: bool) -> Result<Self, Fault> {
+        let label = label(disk, name);
+        let integrity = file.integrity.clone();
+        let repaired = Arc::new(AtomicBool::new(false));
+        let mut builder = Builder::new();
+        builder.set_cache_size(disk.cache_bytes());
+        let note = repaired.clone();
+        builder.set_repair_callback(move |_| note.store(true, Ordering::Relaxed));
+        let db = builder.create_with_backend(file).map_err(|error| open_failure(&label, error))?;
+        let repaired = repaired.load(Ordering::Relaxed);
+        sometimes!(repaired, "a state was opened that had not been closed");
+        sometimes!(!repaired && !is_new, "a state was opened that had been closed");
+        Ok(Self { db, name: name.into(), label, integrity })
+    }
+
+    /// Opens a file that this process has written and closed, with the checksums that it then had. That saves a pass
+    /// over the file.
+    pub(crate) fn reopen(disk: &dyn Disk, name: &str, integrity: Arc<Integrity>) -> Result<Self, Fault> {
+        let label = label(disk, name);
+        let file = disk.open(name).context(|| format!("open {label}"))?;
+        Self::over(disk, name, VerifiedFile { file, integrity }, false)
+    }
+
+    /// An empty database in memory, which stands in for the file `name` that cannot be opened.
+    pub(crate) fn stand_in(disk: &dyn Disk, name: &str) -> Result<Self, Fault> {
+        let label = label(disk, name);
+        let db = Builder::new().create_with_backend(InMemoryBackend::new()).context(|| format!("replace {label}"))?;
+        Ok(Self { db, name: name.into(), label, integrity: Arc::default() })
+    }
+
+    /// Renames the file, which stays open.
+    pub(crate) fn rename(&mut self, disk: &dyn Disk, name: &str) -> io::Result<()> {
+        disk.rename(&self.name, name)?;
+        self.name = name.into();
+        self.label = label(disk, name);
+        Ok(())
+    }
+
+    /// Fails once the file is known to be corrupt.
+    pub(crate) fn check(&self) -> Result<(), Fault> {
+        match self.integrity.corruption() {
+            Some(why) => Err(damaged(&self.label, why)),
+            None => Ok(()),
+        }
+    }
+
+    /// Replaces a fault by the corruption that has caused it, if there is one. redb reports that as an I/O error.
+    pub(crate) fn explain(&self, fault: Fault) -> Fault {
+        self.check().err().unwrap_or(fault)
+    }
+}
+
+fn open_failure(label: &str, error: DatabaseError) -> Fault {
+    match error {
+        DatabaseError::Storage(StorageError::Corrupted(why)) => damaged(label, why),
         DatabaseError::Storage(StorageError::Io(why)) if matches!(why.kind(), InvalidData | UnexpectedEof) => {
-            damaged(disk, name, why)
+            damaged(label, why)
         }
-        other => Fault::because(what(), other),
-    })?;
-    let repaired = repaired.load(Ordering::Relaxed);
-    sometimes!(repaired, "a state was opened that had not been closed");
-    sometimes!(!repaired && !is_new, "a state was opened that had been closed");
-    Ok((db, !repaired && !is_new))
+        // No version of Cairn has written an older format of redb.
+        DatabaseError::UpgradeRequired(_) => damaged(label, "its header is invalid"),
+        other => Fault::because(format!("open {label}"), other),
+    }
 }
 
-/// Opens a database and verifies all its pages, to detect corruption at rest.
-pub(crate) fn open_checked(disk: &dyn Disk, name: &str) -> Result<Database, Fault> {
-    let (mut db, was_closed) = open_as_left(disk, name)?;
-    if !was_closed {
-        return Ok(db);
-    }
-    match db.check_integrity() {
-        Ok(is_clean) => {
-            if !is_clean {
-                tracing::warn!(name, place = disk.describe(), "the record of free pages was wrong and is rebuilt");
+/// Verifies the commit that redb will open. Damage is an error of the kind `InvalidData`.
+fn verify(file: &VerifiedFile, floor: Index) -> io::Result<()> {
+    let header = Header::read(file)?;
+    let pages = Pages::of(file)?;
+    let mut first_error = None;
+    for commit in header.candidates().into_iter().filter(|_| header.has_known_layout()) {
+        match commit.verify(&pages).and_then(|()| applied_index(&commit, &pages)) {
+            Ok(applied) if applied >= floor => return Ok(()),
+            Ok(applied) => {
+                let why = format!("it ends at entry {applied}, and the log begins at {}", floor.next());
+                return Err(first_error.unwrap_or_else(|| invalid(why)));
             }
-            Ok(db)
+            Err(error) if error.kind() == InvalidData => _ = first_error.get_or_insert(error),
+            Err(error) => return Err(error),
         }
-        Err(DatabaseError::Storage(StorageError::Corrupted(why))) => {
-            sometimes!("a state that had been closed was found to have rotted");
-            // Closing it would write to it.
-            std::mem::forget(db);
-            Err(damaged(disk, name, why))
-        }
-        Err(error) => Err(error).context(|| format!("check {name} in {}", disk.describe())),
     }
+    Err(first_error.unwrap_or_else(|| invalid("its header is invalid")))
+}
+
+fn applied_index(commit: &Commit, pages: &Pages<'_>) -> io::Result<Index> {
+    let row = pages.values(commit.tables, HEAD.name())?.pop().unwrap_or_default();
+    Ok(Index(v1::Head::decode(&*row)?.applied_index))
 }
 
 pub(crate) fn read_head(table: &impl ReadableTable<(), &'static [u8]>) -> Result<v1::Head, Fault> {

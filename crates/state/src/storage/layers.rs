@@ -5,9 +5,10 @@ use std::sync::{Arc, OnceLock};
 
 use cairn_model::error::{Context, Fault};
 use cairn_model::table::{EachRow, KeyRange, Read, TABLES, Table};
-use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase};
+use redb::{ReadOnlyTable, ReadTransaction, ReadableDatabase};
 
 use super::buffer::{Buffer, Row};
+use super::database::StateFile;
 use super::{failed, scan_rows};
 
 type Opened = ReadOnlyTable<&'static [u8], &'static [u8]>;
@@ -17,7 +18,7 @@ struct Committed {
     txn: ReadTransaction,
     tables: [OnceLock<Opened>; TABLES.len()],
     /// redb closes its file even under open transactions. Declared last, so that it is dropped last.
-    db: Arc<Database>,
+    db: Arc<StateFile>,
 }
 
 /// All rows as of one batch. Cloning is cheap.
@@ -29,13 +30,13 @@ pub(crate) struct Layers {
 
 impl Layers {
     /// The rows of a database's last commit.
-    pub(crate) fn of(db: &Arc<Database>) -> Result<Self, Fault> {
+    pub(crate) fn of(db: &Arc<StateFile>) -> Result<Self, Fault> {
         let txn = db.begin_read().context(|| "read the state".into())?;
         let committed = Arc::new(Committed { txn, tables: [const { OnceLock::new() }; TABLES.len()], db: db.clone() });
         Ok(Self { committed, buffer: Buffer::default() })
     }
 
-    pub(crate) fn db(&self) -> &Arc<Database> {
+    pub(crate) fn db(&self) -> &Arc<StateFile> {
         &self.committed.db
     }
 
@@ -47,22 +48,8 @@ impl Layers {
         })
     }
 
-    fn table(&self, table: Table) -> Result<&Opened, Fault> {
-        let cell = &self.committed.tables[table as usize];
-        if let Some(opened) = cell.get() {
-            return Ok(opened);
-        }
-        let opened = self.committed.txn.open_table(table.definition()).context(|| failed("open", table))?;
-        Ok(cell.get_or_init(|| opened))
-    }
-}
-
-impl Read for Layers {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
-        self.read(table, key, <[u8]>::to_vec)
-    }
-
-    fn scan(&self, table: Table, range: KeyRange, each: EachRow<'_>) -> Result<(), Fault> {
+    /// Visits the rows of a range, in which buffered rows override committed ones.
+    fn merge(&self, table: Table, range: KeyRange, each: EachRow<'_>) -> Result<(), Fault> {
         let visit = |row: &Row, each: EachRow<'_>| match &row.value {
             Some(value) => each(&row.key, value),
             None => Ok(ControlFlow::Continue(())),
@@ -81,5 +68,24 @@ impl Read for Layers {
             flow = visit(row, &mut *each)?;
         }
         Ok(())
+    }
+
+    fn table(&self, table: Table) -> Result<&Opened, Fault> {
+        let cell = &self.committed.tables[table as usize];
+        if let Some(opened) = cell.get() {
+            return Ok(opened);
+        }
+        let opened = self.committed.txn.open_table(table.definition()).context(|| failed("open", table))?;
+        Ok(cell.get_or_init(|| opened))
+    }
+}
+
+impl Read for Layers {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+        self.read(table, key, <[u8]>::to_vec).map_err(|fault| self.db().explain(fault))
+    }
+
+    fn scan(&self, table: Table, range: KeyRange, each: EachRow<'_>) -> Result<(), Fault> {
+        self.merge(table, range, each).map_err(|fault| self.db().explain(fault))
     }
 }

@@ -6,6 +6,8 @@
 //! | `key`, `value` | how those types are encoded |
 //! | `rows`, `buffer`, `layers` | the bytes: changes, the write buffer, and immutable versions |
 //! | `database` | naming, opening and verifying database files |
+//! | `verified` | the checksums of an open file's pages, and their scrub |
+//! | `pages`, `remains` | reading a file that may be damaged, without redb |
 //!
 //! Every change of a row also changes the running digest: the sum of the hashes of all rows. A sum does not depend on
 //! the order of changes, so a state rebuilt from a snapshot has the digest of the one that was replayed.
@@ -15,13 +17,16 @@ pub(crate) mod changes;
 pub(crate) mod database;
 mod key;
 mod layers;
+mod pages;
 mod range;
+pub(crate) mod remains;
 mod rows;
 #[cfg(test)]
 mod tests;
 mod typed;
 pub(crate) mod untyped;
 mod value;
+pub(crate) mod verified;
 
 use std::ops::{Bound, ControlFlow};
 

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeBounds as _;
 use std::sync::{Arc, OnceLock};
 
+use cairn_model::ids::Index;
+use cairn_model::io::MemoryDisk;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -45,9 +47,8 @@ proptest! {
     fn each_view_keeps_the_rows_of_its_batch_across_spills(
         batches in vec((vec((0..3_usize, key(), value()), 0..12), (bound(), bound()), 1..12_usize), 1..30),
     ) {
-        let db = redb::Builder::new().create_with_backend(redb::backends::InMemoryBackend::new()).unwrap();
-        let db = Arc::new(db);
-let txn = db.begin_write().unwrap();
+        let db = Arc::new(database::StateFile::open(&MemoryDisk::default(), "state", Index(0)).unwrap());
+        let txn = db.begin_write().unwrap();
         make_tables(&txn).unwrap();
         txn.commit().unwrap();
         let mut history = vec![(Layers::of(&db).unwrap(), Model::new(), 0)];

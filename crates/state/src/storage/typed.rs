@@ -79,6 +79,14 @@ impl<K: Key, V: Codec> TableOf<K, V> {
         key.ok_or_else(|| undecodable(self.table, stored, "its key is malformed".into()))
     }
 
+    /// Whether stored bytes are a row of this kind.
+    pub(crate) fn decodes<'a>(self, key: &'a [u8], value: &[u8]) -> bool
+    where
+        K::Of<'a>: Decode<'a>,
+    {
+        self.decode_key(key).is_ok() && V::decode(value).is_ok()
+    }
+
     pub(super) fn encode(self, fields: &impl Encode, is_whole_key: bool) -> KeyBytes {
         let mut bytes = KeyBytes::new();
         if let Some(tag) = self.tag {

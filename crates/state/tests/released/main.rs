@@ -13,7 +13,7 @@ use std::sync::Arc;
 use cairn_model::io::MemoryDisk;
 use cairn_model::proto::v1::{Command, command::Kind};
 use cairn_model::rules::format::{FIRST, NEWEST};
-use cairn_model::table::Table;
+use cairn_model::table::{Read, TABLES, Table};
 use prost::Message as _;
 
 use self::log::{Input, Log};
@@ -64,7 +64,19 @@ fn first_difference(log: &Log) -> Option<usize> {
             state = log.open(disk.clone());
         }
     }
+    assert_rows_decode(&state.reader().view().unwrap().1);
     None
+}
+
+/// A salvage would leave out a row that does not.
+fn assert_rows_decode(rows: &impl Read) {
+    for table in TABLES {
+        let scanned = rows.scan(table, cairn_state::table::ALL, &mut |key, value| {
+            assert!(cairn_state::schema::decodes(table, key, value), "{} of {table:?}", key.escape_ascii());
+            Ok(std::ops::ControlFlow::Continue(()))
+        });
+        scanned.unwrap();
+    }
 }
 
 /// Replaces the first command of a log that `change` accepts, and returns the report.

@@ -85,11 +85,25 @@ pub fn current_specs(rows: &impl Read, job: &Job) -> Result<Vec<JobSpec>, Fault>
     let is_other =
         |it: &&JobVersion| it.spec.as_ref().zip(good.as_ref()).is_some_and(|(a, b)| !service::is_alike(a, b));
     let earlier = versions.iter().rev().filter(|it| it.was_good).find(is_other);
-    let mut numbers = vec![job.version, job.good_version, earlier.map_or(job.version - 1, |it| it.version)];
+    let mut numbers = active_versions(rows, job)?;
+    numbers.push(earlier.map_or(job.version - 1, |it| it.version));
     numbers.extend(release::previous(job, &versions, &spec(rows, job)?));
+    Ok(versions.into_iter().filter(|it| numbers.contains(&it.version)).filter_map(|it| it.spec).collect())
+}
+
+/// The [current specs](current_specs) that may start without an operator's revert.
+pub fn active_specs(rows: &impl Read, job: &Job) -> Result<Vec<JobSpec>, Fault> {
+    let numbers = active_versions(rows, job)?;
+    let versions = JOB_VERSIONS.under(&job.name).values(rows)?;
+    Ok(versions.into_iter().filter(|it| numbers.contains(&it.version)).filter_map(|it| it.spec).collect())
+}
+
+fn active_versions(rows: &impl Read, job: &Job) -> Result<Vec<u64>, Fault> {
+    // A failed rollout returns to the good version by itself.
+    let mut numbers = vec![job.version, job.good_version];
     numbers.extend(live(rows, &job.name)?.iter().map(|run| run.version));
     numbers.extend(job.deployments.iter().map(|deployment| deployment.version));
-    Ok(versions.into_iter().filter(|it| numbers.contains(&it.version)).filter_map(|it| it.spec).collect())
+    Ok(numbers)
 }
 
 /// A page of jobs, in the order of their names.

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::BLOB_RESERVATION;
-use cairn_model::proto::v1::{BlobReservation, File, Head, Job};
+use cairn_model::proto::v1::{BlobReservation, File, Head, Job, JobSpec};
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::{package, vm};
 use cairn_model::table::Read;
@@ -31,8 +31,17 @@ fn sum(sizes: &Sizes) -> u64 {
 
 /// The blobs that a job may still need. A VM needs its image only until its disk exists.
 pub fn of_job(rows: &impl Read, job: &Job) -> Result<Vec<File>, Fault> {
+    of_specs(rows, job, job::current_specs(rows, job)?)
+}
+
+/// The part of [`of_job`] that a job may need without an operator's revert.
+pub fn of_active_versions(rows: &impl Read, job: &Job) -> Result<Vec<File>, Fault> {
+    of_specs(rows, job, job::active_specs(rows, job)?)
+}
+
+fn of_specs(rows: &impl Read, job: &Job, specs: Vec<JobSpec>) -> Result<Vec<File>, Fault> {
     let mut needed = Vec::new();
-    let steps = job::current_specs(rows, job)?.into_iter().flat_map(|spec| spec.steps);
+    let steps = specs.into_iter().flat_map(|spec| spec.steps);
     for package in steps.filter_map(|step| step.options?.package) {
         needed.extend(package.files().cloned());
     }

@@ -1,0 +1,136 @@
+//! Members whose disks rot while they run. The kit fails a test in which any member stops.
+
+use std::time::Duration;
+
+use cairn_node::{NodeBuilder, Retention};
+use cairn_sdk::client::Client;
+use cairn_simdisk::{Damage, Files};
+
+use super::{Simulation, simulate_with};
+use crate::host::world::{self, Seed};
+use crate::oracle::disks::is_intact;
+
+const KEYS: u8 = 60;
+const HEALING_MAX: Duration = Duration::from_secs(15);
+
+fn with_short_log(node: NodeBuilder) -> NodeBuilder {
+    node.log_kept(Retention { entries: 8, ..Retention::default() })
+}
+
+fn with_quick_scrub(node: NodeBuilder) -> NodeBuilder {
+    with_short_log(node).scrub_pause(Duration::from_secs(1))
+}
+
+impl Simulation {
+    async fn write_keys(&self) {
+        let written = self.run(|client| async move {
+            for key in 0..KEYS {
+                client.put(&[key], &[key; 3_000], None).await.unwrap();
+                client.pause(Duration::from_millis(30)).await;
+            }
+        });
+        written.await;
+    }
+
+    /// Reads all keys at this member alone. The client retries while the member heals.
+    async fn check_keys(&self, member: usize) {
+        let (io, node) = self.0.world.host().boot();
+        let client = Client::new(io, &[self.0.members[member].address(0)], HEALING_MAX);
+        let checked = node.spawn(async move {
+            for key in 0..KEYS {
+                assert_eq!(client.get(&[key]).await.unwrap().unwrap().value[..], [key; 3_000]);
+            }
+        });
+        checked.await.unwrap();
+    }
+
+    fn rot_state(&self, member: usize) {
+        self.0.members[member].rot(Damage::Flipped, Files::State, 1_000);
+        assert!(!is_intact(&self.0.members[member]));
+    }
+
+    async fn damaged_disks(&self) -> usize {
+        self.sleep(Duration::from_secs(2)).await;
+        let overview = self.run(|client| async move { client.overview(false).await.unwrap() }).await;
+        overview.problems.iter().filter(|problem| problem.kind == "disk_damaged").count()
+    }
+}
+
+#[test]
+fn the_scrub_heals_the_leader_and_each_follower_of_an_idle_cluster() {
+    simulate_with(0..2, with_quick_scrub, |sim| async move {
+        sim.write_keys().await;
+        for member in 0..3 {
+            sim.rot_state(member);
+            sim.sleep(HEALING_MAX).await;
+            assert!(is_intact(&sim.0.members[member]), "member {member}");
+            assert_eq!(sim.damaged_disks().await, member + 1);
+            sim.check_keys(member).await;
+        }
+    });
+}
+
+#[test]
+fn a_read_gets_no_damaged_value_and_heals_a_member_that_the_quorum_needs() {
+    simulate_with(0..4, with_short_log, |sim| async move {
+        sim.write_keys().await;
+        sim.0.members[0].disk.set_cache_bytes(0);
+        (0..3).for_each(|member| sim.kill_member(member));
+        sim.restart_members();
+        sim.check_keys(1).await;
+        sim.kill_member(2);
+        // The second time, the log has no entry after the snapshot.
+        for _ in 0..2 {
+            sim.check_keys(0).await;
+            sim.rot_state(0);
+            sim.check_keys(0).await;
+            assert!(is_intact(&sim.0.members[0]));
+        }
+        sim.write_keys().await;
+    });
+}
+
+#[test]
+fn two_members_that_start_on_damaged_states_elect_the_third_and_heal() {
+    simulate_with(0..2, with_short_log, |sim| async move {
+        sim.write_keys().await;
+        sim.sleep(Duration::from_secs(1)).await;
+        (0..3).for_each(|member| sim.kill_member(member));
+        (0..2).for_each(|member| sim.rot_state(member));
+        sim.restart_members();
+        for member in 0..2 {
+            sim.check_keys(member).await;
+        }
+        assert_eq!(sim.damaged_disks().await, 2);
+    });
+}
+
+#[test]
+fn before_format_9_the_scrub_only_lists_the_damage() {
+    simulate_with(
+        0..1,
+        |node| with_quick_scrub(node).newest_format(8),
+        |sim| async move {
+            sim.write_keys().await;
+            sim.rot_state(1);
+            sim.sleep(HEALING_MAX).await;
+            assert_eq!(sim.damaged_disks().await, 1);
+            assert!(!is_intact(&sim.0.members[1]));
+        },
+    );
+}
+
+#[test]
+fn the_scrub_stops_a_member_whose_log_is_damaged() {
+    let test = |world| async move {
+        let sim = Simulation::new(world, std::sync::Arc::new(|node| node.scrub_pause(Duration::from_secs(1))));
+        sim.form().await;
+        sim.write_keys().await;
+        sim.0.members[0].rot(Damage::Flipped, Files::Log, 100);
+        sim.sleep(HEALING_MAX).await;
+        sim.check_keys(1).await;
+        sim.0.world.fail_stops()
+    };
+    let stops = world::run(Seed(1), Default::default(), test).unwrap();
+    assert!(matches!(&stops[..], [stop] if stop.why.contains("--state-only")), "{stops:?}");
+}
