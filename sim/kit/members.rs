@@ -187,7 +187,9 @@ mod tests {
                 client.put("key", "value", None).await.unwrap();
                 client.overview(false).await.unwrap()
             });
-            let problems = overview.await.problems.into_iter().map(|it| it.kind).collect();
+            let mut problems: Vec<_> = overview.await.problems.into_iter().map(|it| it.kind).collect();
+            // The wall clocks of simulated hosts are up to two minutes apart.
+            problems.retain(|kind| kind != "clock_skew");
             (sim.0.world.fail_stops().into_iter().map(|stop| stop.why).collect(), problems)
         };
         world::run(Seed(1), Default::default(), test).unwrap()

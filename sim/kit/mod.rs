@@ -23,6 +23,8 @@
 //! long as actors take time from their [`Context`](cairn_sdk::actor::Context) or [`System`], and use no thread, socket or
 //! tokio timer of their own.
 
+#[cfg(test)]
+mod clocks;
 mod deploy;
 #[cfg(test)]
 mod floods;

@@ -68,6 +68,7 @@ pub(crate) fn calendar(it: &Source<'_, '_>) -> v1::SetCalendar {
     v1::SetCalendar {
         now_ms: now.saturating_add_signed(it.pick(&[5_000, -5_000, 200_000_000, -200_000_000])),
         after_outage: it.one_in(2),
+        without_jump_ms: it.pick(&[0, now, now + 1_000]),
     }
 }
 

@@ -69,7 +69,7 @@ impl<'a> World<'a> {
             world.set_member(id, role);
         }
         world.execute(Kind::RaiseFormat(v1::RaiseFormat { to: format, members: vec![1] }));
-        world.execute(Kind::SetCalendar(v1::SetCalendar { now_ms: 20_000 * DAY_MS, after_outage: false }));
+        world.execute(Kind::SetCalendar(v1::SetCalendar { now_ms: 20_000 * DAY_MS, ..Default::default() }));
         world
     }
 

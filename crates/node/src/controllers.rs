@@ -16,7 +16,7 @@ use cairn_model::limits;
 use cairn_model::proto::v1;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::rules::auth::ROOT;
-use cairn_model::time::{ClusterTime, Monotonic};
+use cairn_model::time::{Monotonic, WallTime};
 use cairn_server::Server;
 use cairn_server::invoker::Registrar;
 use cairn_server::pool::Pool;
@@ -116,8 +116,6 @@ struct Jobs {
     schedules: Schedules,
     services: Services,
     leads_since: Option<Monotonic>,
-    /// The local time and the cluster time of the last pass.
-    last_pass: Option<(Monotonic, ClusterTime)>,
 }
 
 /// What one pass of the controllers has decided.
@@ -137,25 +135,19 @@ fn decide(server: &Server, jobs: &mut Jobs, keep_time: bool) -> Result<Decided, 
     let (head, rows) = server.reader.view()?;
     let (soon, servers) = (server.raft.cluster_time(), member::servers(&rows)?);
     let raise = controller::raise_format(&head, &servers, |id| server.newest_format_of(id));
-    // For workers, a time in which this leader stood still is an outage, too.
-    if let Some((local, time)) = jobs.last_pass.replace((clock.now(), soon))
-        && clock.now().since(local) >= soon.since(time) + limits::OUTAGE_MIN
-    {
-        jobs.leads_since = None;
-    }
-    let since = *jobs.leads_since.get_or_insert(clock.now());
-    let is_new = clock.now().since(since) < limits::OUTAGE_MIN / 2;
-    let current = calendar::target_at(&head, soon).unwrap_or_default();
-    let wall = controller::clocks::agreed_time(server.raft.wall_clocks(), server.raft.status().voters.len(), current);
-    let calendar = wall.and_then(|wall| controller::set_calendar(&head, soon, wall, is_new));
-    let sets_back = calendar.is_some() && calendar::at(&head, soon) > wall;
+    jobs.leads_since.get_or_insert(clock.now());
+    let correction = server.calendar_correction(&server.raft.status(), soon).and_then(|command| command.kind);
+    let sets_back =
+        matches!(&correction, Some(Kind::SetCalendar(set)) if calendar::at(&head, soon) > Some(WallTime(set.now_ms)));
     let changes = jobs.services.due(&head, &rows, soon)?;
     let leases = server.raft.leader_time().map(|(term, now)| server.renewals.expiry(&head, &rows, term, now));
     let leases = leases.transpose()?.unwrap_or_default();
     let mut commands = controller::expire_among(&head, &rows, jobs.services.workers.all(), leases, soon, keep_time)?;
-    commands.extend(calendar);
-    // The event's time is right only after the calendar was set.
-    if head.format >= format::CLUSTER_EVENTS && head.noted_term != head.applied_term && (wall.is_some() || !is_new) {
+    // Any entry brings the correction with it.
+    if correction.is_some() && commands.is_empty() {
+        commands.push(command::plain(ROOT, Kind::ExpireWorkers(v1::ExpireWorkers::default())));
+    }
+    if head.format >= format::CLUSTER_EVENTS && head.noted_term != head.applied_term {
         commands.extend(server.metrics.history.leader_changes().pop().map(controller::note_leader));
     }
     // A run for a time of the wrong calendar would be applied after the correction, and its schedule would then wait

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -46,6 +46,10 @@ pub enum ProposeError {
 }
 
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, ProposeError>>;
+
+/// Is asked before the leader appends entries with a stamp, and may return a command that must precede them.
+#[doc(hidden)]
+pub type Prologue = Box<dyn Fn(&Status, ClusterTime) -> Option<Bytes> + Send + Sync>;
 
 /// A value that is dropped when its proposal has ended.
 pub(crate) type Held = Option<Box<dyn Send>>;
@@ -109,6 +113,7 @@ pub struct RaftHandle {
 pub(crate) struct Shared {
     /// Wakes the manager when requests are queued.
     pub(crate) doorbell: Doorbell,
+    pub(crate) prologue: OnceLock<Prologue>,
     status: Mutex<Arc<Status>>,
     changed: Notify,
     /// Notified only when the leader changes or becomes unknown.
@@ -165,6 +170,7 @@ impl Shared {
     pub(crate) fn new(status: Status, time: ClusterTime, now: Monotonic) -> Self {
         Self {
             doorbell: Doorbell::default(),
+            prologue: OnceLock::new(),
             status: Mutex::new(Arc::new(status)),
             changed: Notify::new(),
             leader_changed: Notify::new(),
@@ -391,12 +397,27 @@ impl RaftHandle {
 
     /// The wall clocks of this leader and the active voters.
     pub fn wall_clocks(&self) -> Vec<WallTime> {
-        let (now, status) = (self.clock.now(), self.status());
-        let heard = self.heard_mut();
+        self.wall_clocks_of(&self.status())
+    }
+
+    /// Like [`Self::wall_clocks`], with a status that may not be published yet.
+    #[doc(hidden)]
+    pub fn wall_clocks_of(&self, status: &Status) -> Vec<WallTime> {
         let others = status.voters.iter().filter(|id| **id != status.id && status.active.contains(id));
-        let shown =
-            others.filter_map(|id| heard.get(id)?.wall).map(|(wall, at)| wall.0 + now.since(at).as_millis() as u64);
-        shown.map(WallTime).chain([self.clock.wall()]).collect()
+        others.filter_map(|id| self.wall_of(*id)).chain([self.clock.wall()]).collect()
+    }
+
+    /// What a peer's wall clock shows now, judged by its last frame.
+    #[doc(hidden)]
+    pub fn wall_of(&self, peer: NodeId) -> Option<WallTime> {
+        let (wall, at) = self.heard_mut().get(&peer)?.wall?;
+        Some(WallTime(wall.0 + self.clock.now().since(at).as_millis() as u64))
+    }
+
+    /// Sets the prologue. A manager keeps its first one.
+    #[doc(hidden)]
+    pub fn set_prologue(&self, prologue: Prologue) {
+        self.shared.prologue.get_or_init(|| prologue);
     }
 
     /// Whether a member is in the local Raft configuration.
@@ -489,13 +510,6 @@ impl RaftHandle {
         let clock = (*self.shared.anchor.lock().expect("no code panics while it holds the anchor"))?;
         let status = self.lock();
         (status.role == Role::Leader && status.term == clock.term).then(|| (clock.term, clock.at(self.clock.now())))
-    }
-
-    /// As leader: for how long cluster time has run without a stop.
-    #[doc(hidden)]
-    pub fn time_runs_for(&self) -> std::time::Duration {
-        let clock = *self.shared.anchor.lock().expect("no code panics while it holds the anchor");
-        clock.map(|it| it.running_for(self.clock.now())).unwrap_or_default()
     }
 
     /// The last published Raft status.

@@ -4,8 +4,6 @@
 //! not applied, the clock stands still, as cluster time does without a leader. A slow clock only lengthens leases, so
 //! this is safe. Each applied entry lets it run on, so no load postpones an expiry for ever.
 
-use std::time::Duration;
-
 use cairn_model::ids::Term;
 use cairn_model::limits::LEADER_STALL;
 use cairn_model::time::{ClusterTime, Monotonic};
@@ -27,11 +25,6 @@ impl LeaderClock {
 
     pub(crate) fn at(&self, now: Monotonic) -> ClusterTime {
         self.base + now.min(self.stops).since(self.started)
-    }
-
-    /// For how long it has run without a stop.
-    pub(crate) fn running_for(&self, now: Monotonic) -> Duration {
-        if now > self.stops { Duration::ZERO } else { now.since(self.started) }
     }
 
     /// The leader is idle, or has applied an entry.

@@ -758,10 +758,15 @@ impl Manager {
         Ok(self.checkpointed)
     }
 
-    /// The cluster time for a new entry; `None` unless this leader has applied an entry of its term.
-    fn stamp(&self, now: &Status) -> Option<ClusterTime> {
+    /// Returns the cluster time for new entries, after it has appended the prologue that they need. `None` until this
+    /// leader has applied an entry of its term, and while its log takes no prologue.
+    fn stamp(&mut self, now: &Status) -> Option<ClusterTime> {
         let clock = self.anchor.filter(|clock| now.role == Role::Leader && clock.term == now.term)?;
-        Some(clock.at(self.io.clock.now()))
+        let stamp = clock.at(self.io.clock.now());
+        if let Some(command) = self.shared.prologue.get().and_then(|prologue| prologue(now, stamp)) {
+            self.core.propose(stamp, vec![command]).ok()?;
+        }
+        Some(stamp)
     }
 
     /// Batches the queued proposals into as few entries as the limits allow.

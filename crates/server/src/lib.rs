@@ -8,7 +8,7 @@
 //! | `propose` | proposing a checked command, locally or through the leader |
 //! | [`admission`] | which command enters the log next, by its cost and its caller |
 //! | `space` | the leader's checks of free disk space and of the keys' quota |
-//! | `calendar` | the leader's check that calendar time is right for a deadline |
+//! | `calendar` | the leader's corrections of calendar time, and wrong clocks |
 //! | `records` | the leader's checks of the writes that workflow hosts record |
 //! | [`forward`] | batched forwarding of commands from a follower to the leader |
 //! | [`read`] | the read barrier, views of the state, and long reads on the pool |
@@ -66,6 +66,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_control::controller::Renewals;
+use cairn_control::controller::clocks::Timekeeper;
 use cairn_metrics::Metrics;
 use cairn_model::consensus::Role;
 use cairn_model::error_text::NO_LEADER;
@@ -133,6 +134,7 @@ pub struct Server {
     /// The bounds that it was started with.
     pub bounds: Bounds,
     startup: Startup,
+    timekeeper: Mutex<Timekeeper>,
     channels: Mutex<BTreeMap<Address, Channel>>,
     forwarder: Forwarder,
     /// While the disk is short of space: its free bytes, and the floor.
@@ -197,7 +199,7 @@ impl Server {
         let files = BlobStore::open(&io);
         let admission = admission::Admission::new(io.clock.clone());
         reader.set_meter(admission.costs.clone());
-        Arc::new(Self {
+        let server = Arc::new(Self {
             files,
             admission,
             startup,
@@ -228,7 +230,10 @@ impl Server {
             executor_survey: Mutex::default(),
             recorded: Mutex::default(),
             hashers,
-        })
+            timekeeper: Mutex::default(),
+        });
+        server.keep_calendar();
+        server
     }
 
     /// The deadline of a new call: the caller's timeout, capped, minus a margin so that the error arrives before the

@@ -139,7 +139,6 @@ impl Server {
             }
             let growth = self.growth_of(command.kind())?;
             self.check_space(growth)?;
-            self.check_calendar(command.kind())?;
             let screened = self.screen_records(command)?;
             let command = screened.as_ref().unwrap_or(command);
             let Some(_in_flight) = self.take_space(command, growth) else {

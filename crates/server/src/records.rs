@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use cairn_model::proto::etcdserverpb::TxnRequest;
-use cairn_model::proto::v1::attempt_progress::End;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::operation::Call;
 use cairn_model::proto::v1::run_record::Kind as Said;
@@ -34,19 +33,6 @@ fn calls_of(record: &RunRecord) -> impl Iterator<Item = &Call> {
         _ => &[],
     };
     operations.iter().filter_map(|it| if let Some(operation::Kind::Call(call)) = &it.kind { Some(call) } else { None })
-}
-
-/// Whether a command starts a sleep, a delay, or the pause before a retry.
-pub(crate) fn starts_timer(kind: &Kind) -> bool {
-    let Kind::RecordRuns(request) = kind else { return matches!(kind, Kind::Invoke(it) if it.delay_ms > 0) };
-    request.records.iter().any(|record| match &record.kind {
-        _ if calls_of(record).flat_map(|call| &call.invoke).any(|it| it.delay_ms > 0) => true,
-        Some(Said::Progress(it)) => {
-            matches!(it.end, Some(End::Failed(_)))
-                || it.operations.iter().any(|it| matches!(it.kind, Some(operation::Kind::Sleep(_))))
-        }
-        said => matches!(said, Some(Said::Sleep(_))),
-    })
 }
 
 /// Whether a record stores data of its own, which no mark can defer.

@@ -125,7 +125,7 @@ impl TestCluster {
             after: 0,
         };
         cluster.apply(Kind::RaiseFormat(v1::RaiseFormat { to: format::NEWEST, members: Vec::new() }));
-        cluster.apply(Kind::SetCalendar(SetCalendar { now_ms: BEGINS_MS, after_outage: false }));
+        cluster.apply(Kind::SetCalendar(SetCalendar { now_ms: BEGINS_MS, ..Default::default() }));
         cluster
     }
 

@@ -139,8 +139,8 @@ pub fn note_leader(v1::LeaderChange { leader, term, reason, .. }: v1::LeaderChan
 const CALENDAR_DRIFT: Duration = Duration::from_millis(500);
 
 /// Returns the command that sets calendar time to `wall`, the members' wall-clock time. Returns `None` if the calendar
-/// is accurate at `soon`, or is already slewing to the right time. `is_new` says that the leader was just elected, so
-/// the calendar's lag is time spent without a leader.
+/// is accurate at `soon`, or is already slewing to the right time. `is_new` says that the clocks have not jumped, so
+/// the calendar's lag is time spent without a working leader.
 pub fn set_calendar(head: &v1::Head, soon: ClusterTime, wall: WallTime, is_new: bool) -> Option<v1::Command> {
     if head.format < format::CALENDAR {
         return None;
@@ -150,7 +150,9 @@ pub fn set_calendar(head: &v1::Head, soon: ClusterTime, wall: WallTime, is_new: 
     let lacks = calendar::at(head, soon).map_or(0, |shown| wall.0.saturating_sub(shown.0));
     let after_outage = is_new && head.format >= format::SERVICES && u128::from(lacks) >= OUTAGE_MIN.as_millis();
     sometimes!(after_outage, "a leader began after a time without one");
-    (!is_right).then(|| command::plain(ROOT, Kind::SetCalendar(v1::SetCalendar { now_ms: wall.0, after_outage })))
+    (!is_right).then(|| {
+        command::plain(ROOT, Kind::SetCalendar(v1::SetCalendar { now_ms: wall.0, after_outage, without_jump_ms: 0 }))
+    })
 }
 
 /// Whether a learner is responsive and its log is close to the leader's.

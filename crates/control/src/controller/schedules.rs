@@ -13,10 +13,10 @@ use cairn_model::time::{ClusterTime, WallTime};
 use cairn_state::damage;
 use cairn_state::{calendar, command, job};
 
-/// A cache of all jobs' parsed schedules, and the `calendar_back_ms` for which it is valid. An entry is refreshed when
+/// A cache of all jobs' parsed schedules, and the calendar's shift for which it is valid. An entry is refreshed when
 /// its job changes.
 #[derive(Default)]
-pub struct Schedules(BTreeMap<String, Known>, u64);
+pub struct Schedules(BTreeMap<String, Known>, i64);
 
 struct Known {
     /// The job's row when it was cached; `None` forces a refresh.
@@ -39,7 +39,8 @@ impl Schedules {
             return Ok(Vec::new());
         };
         // The calendar was set back. Times computed from the wrong date would delay jobs until that date.
-        if std::mem::replace(&mut self.1, head.calendar_back_ms) != head.calendar_back_ms {
+        let shift_ms = calendar::steady_shift_ms(head);
+        if std::mem::replace(&mut self.1, shift_ms) != shift_ms {
             self.0.clear();
         }
         let jobs = job::all(rows)?;

@@ -276,7 +276,11 @@ impl Runner for StateRunner {
             "clock" => {
                 let time: jiff::Timestamp = word(&mut args, "time")?.parse()?;
                 let after_outage = args.next_pos() == Some("outage");
-                Kind::SetCalendar(v1::SetCalendar { now_ms: time.as_millisecond() as u64, after_outage })
+                Kind::SetCalendar(v1::SetCalendar {
+                    now_ms: time.as_millisecond() as u64,
+                    after_outage,
+                    without_jump_ms: 0,
+                })
             }
             "job" => {
                 Kind::PutJob(v1::PutJob { replaces: number(&mut args, "replaces")?, spec: Some(job_spec(&mut args)?) })

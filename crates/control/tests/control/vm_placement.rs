@@ -86,7 +86,7 @@ impl World {
         let change = v1::MemberChange { members: members.collect(), author: String::new() }.encode_to_vec().into();
         world.entry(Body::Members { conf_state: Bytes::new(), change });
         world.apply(Kind::RaiseFormat(v1::RaiseFormat { to: format, members: WORKERS.collect() }));
-        world.apply(Kind::SetCalendar(v1::SetCalendar { now_ms: 1_700_000_000_000, after_outage: false }));
+        world.apply(Kind::SetCalendar(v1::SetCalendar { now_ms: 1_700_000_000_000, ..Default::default() }));
         world
     }
 

@@ -63,7 +63,7 @@ impl Cluster {
             self.propose_own(vec![Kind::RaiseFormat(RaiseFormat { to, members })]);
         }
         if to >= CALENDAR && self.head().calendar_ms == 0 {
-            self.propose_own(vec![Kind::SetCalendar(SetCalendar { now_ms: 20_000 * DAY_MS, after_outage: false })]);
+            self.propose_own(vec![Kind::SetCalendar(SetCalendar { now_ms: 20_000 * DAY_MS, ..Default::default() })]);
         }
     }
 

@@ -151,7 +151,7 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
     problems
 }
 
-/// Warns of a member that lags, and of keys near their quota. `servers` are the members that have answered.
+/// Warns of a member that lags or has a wrong clock, and of keys near their quota. `servers` are the members that have answered.
 pub fn warnings(servers: &[&StatusReply]) -> Vec<Problem> {
     let Some(leader) = servers.iter().find(|own| own.id == own.leader) else { return Vec::new() };
     let mut problems = Vec::new();
@@ -162,6 +162,17 @@ pub fn warnings(servers: &[&StatusReply]) -> Vec<Problem> {
             _ => continue,
         };
         problems.push(Problem::new(Kind::MemberBehind, Subject::Member, id, text));
+    }
+    for skew in &leader.clock_skews {
+        let id = skew.member;
+        let member = leader.members.iter().flat_map(|row| &row.member).find(|member| member.id == id);
+        let text = format!(
+            "The clock of member {id} at {} is {:#} {} the cluster's time. Check that machine's time synchronisation.",
+            member.map_or("", |member| &member.address),
+            jiff::SignedDuration::from_secs((skew.ahead_ms / 1_000).abs()),
+            if skew.ahead_ms > 0 { "ahead of" } else { "behind" }
+        );
+        problems.push(Problem::new(Kind::ClockSkew, Subject::Member, id, text));
     }
     if leader.keys_bytes > leader.keys_quota / 5 * 4 && leader.alarms_no_space == 0 {
         let text = "Keys take more than 80% of their quota. Each write, an actor's save included, adds to their history. \

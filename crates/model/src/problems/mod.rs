@@ -47,6 +47,7 @@ named! {
         ExecutorWaits = "executor_waits",
         MemberUnreachable = "member_unreachable",
         MemberBehind = "member_behind",
+        ClockSkew = "clock_skew",
         Overloaded = "overloaded",
         CertificateExpires = "certificate_expires",
         BackupStale = "backup_stale",

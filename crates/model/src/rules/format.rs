@@ -65,6 +65,8 @@ pub const CODES: u32 = 9;
 pub const STABLE_RUN_KEYS: u32 = 9;
 /// The first format in which a member with a damaged state file asks the leader for a snapshot.
 pub const HEALING: u32 = 9;
+/// The first format in which jumps of the calendar count neither for sleeps nor for retention.
+pub const STEADY_TIME: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -107,6 +107,7 @@ impl ClusterService {
                 .collect(),
             backups: super::backups::status(&self.0),
             disk_damage: crate::scrub::describe_damage(&self.0),
+            clock_skews: self.0.clock_skews(),
             executors: head.executors,
             registered_executors: self.0.reader.executors().versions(),
         })

@@ -51,7 +51,7 @@ pub(super) async fn examine(
     }
     drop(view);
     let invalid = |reject: Reject| Status::invalid_argument(reject.to_string());
-    let found = discover(&server.io, &signer, &url, asked.is_http1, &parse_headers(&headers).map_err(invalid)?).await;
+    let found = discover(server, &signer, &url, asked.is_http1, &parse_headers(&headers).map_err(invalid)?).await;
     let found = found.map_err(|failure| Status::failed_precondition(failure.why))?;
     let deployment = Deployment {
         id: old.id,

@@ -299,9 +299,9 @@ impl Attempt<'_> {
             self.host.signer()?.ok_or_else(|| Stop::Failed("the cluster has no key to sign with yet".into()))?;
         let path = format!("/invoke/{}/{handler}", self.run.workflow);
         let kind = format!("application/vnd.restate.invocation.v{}", self.site.deployment.protocol);
-        let (mut connection, sent) = (endpoint.connection(), self.host.server.io.clock.wall());
+        let (mut connection, sent) = (endpoint.connection(), self.host.server.agreed_wall());
         let response = self
-            .unless_aborted(endpoint.request((&connection, &signer), (&path, &kind), self.headers(), Some(body)))
+            .unless_aborted(endpoint.request((&connection, &signer), sent, (&path, &kind), self.headers(), Some(body)))
             .await?;
         let (parts, mut body) = response.map_err(Stop::Failed)?.into_parts();
         match parts.headers.get(http::header::CONTENT_TYPE) {
@@ -311,7 +311,7 @@ impl Attempt<'_> {
                 return Err(Stop::Failed(format!("its content type is {:.100}, not {kind}", format!("{found:?}"))));
             }
         }
-        reading.clock = Some((self.now(), their_time(&parts.headers, sent, self.host.server.io.clock.wall())));
+        reading.clock = Some((self.now(), their_time(&parts.headers, sent, self.host.server.agreed_wall())));
         let mut decoder = Decoder::default();
         loop {
             while let Some(popped) = decoder.pop_within(self.bounds.value).transpose() {

@@ -3,15 +3,16 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use cairn_model::io::Io;
 use cairn_model::limits::DISCOVERY_BYTES_MAX;
 use cairn_model::proto::v1::durable_service::Kind;
 use cairn_model::proto::v1::{Deployment, DurableHandler, DurableService, HandlerAccess, PutDeployment};
 use cairn_model::rules::task::cut;
+use cairn_model::time::WallTime;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use serde::Deserialize;
 
 use super::endpoint::{Endpoint, Signer, refusal, root_cause};
+use crate::Server;
 
 const PROTOCOLS: RangeInclusive<u32> = 6..=7;
 const ACCEPTED: &str = "application/vnd.restate.endpointmanifest.v4+json, application/vnd.restate.endpointmanifest.v3+json, \
@@ -81,16 +82,17 @@ pub struct NotDiscovered {
 
 /// Describes the program at a URL. It tries HTTP/2 first, unless told otherwise.
 pub async fn discover(
-    io: &Io,
+    server: &Server,
     signer: &Signer,
     url: &str,
     is_http1: bool,
     headers: &http::HeaderMap,
 ) -> Result<PutDeployment, NotDiscovered> {
+    let io = &server.io;
     let mut first_failure = None;
     for is_http1 in [false, true].into_iter().skip(is_http1.into()) {
         let endpoint = Endpoint::new(io, url, is_http1);
-        match io.clock.timeout(TIMEOUT, fetch(&endpoint, signer, headers.clone())).await {
+        match io.clock.timeout(TIMEOUT, fetch(&endpoint, signer, server.agreed_wall(), headers.clone())).await {
             Ok(Ok(found)) => {
                 return found
                     .map_err(|why| NotDiscovered { why: format!("{url}/discover: {why}"), has_answered: true });
@@ -107,10 +109,13 @@ pub async fn discover(
 async fn fetch(
     endpoint: &Endpoint,
     signer: &Signer,
+    now: WallTime,
     headers: http::HeaderMap,
 ) -> Result<Result<PutDeployment, String>, String> {
-    let (parts, body) =
-        endpoint.request((&endpoint.connection(), signer), ("/discover", ACCEPTED), headers, None).await?.into_parts();
+    let (parts, body) = endpoint
+        .request((&endpoint.connection(), signer), now, ("/discover", ACCEPTED), headers, None)
+        .await?
+        .into_parts();
     match parts.status {
         status if status.is_server_error() => return Err(refusal(status)),
         status if !status.is_success() => return Ok(Err(refusal(status))),

@@ -123,17 +123,18 @@ impl Endpoint {
         new
     }
 
-    /// Sends a signed request: a POST if it has a body. `kind` is that body's content type, and what is accepted.
+    /// Sends a request that is signed at `now`: a POST if it has a body. `kind` is that body's content type, and what is accepted.
     pub(super) async fn request(
         &self,
         (connection, signer): (&Connection<'_>, &Signer),
+        now: WallTime,
         (path, kind): (&str, &str),
         headers: http::HeaderMap,
         body: Option<Body>,
     ) -> Result<Response<Body>, String> {
         let request = Request::builder().uri(format!("{}{path}", self.url)).header(http::header::ACCEPT, kind);
         let request = request.header("x-restate-signature-scheme", "v1");
-        let request = request.header("x-restate-jwt-v1", signer.token(path, self.io.clock.wall().0 / 1_000));
+        let request = request.header("x-restate-jwt-v1", signer.token(path, now.0 / 1_000));
         let request = match body {
             Some(body) => request.method(Method::POST).header(http::header::CONTENT_TYPE, kind).body(body),
             None => request.body(Body::empty()),
@@ -145,7 +146,7 @@ impl Endpoint {
 }
 
 /// What a deployment's clock shows as its response is `received`. SDKs give the ends of sleeps by that clock. It is taken
-/// to be this member's unless the response's `Date`, which may be two seconds old, contradicts that.
+/// to be the cluster's unless the response's `Date`, which may be two seconds old, contradicts that.
 pub(super) fn their_time(headers: &http::HeaderMap, sent: WallTime, received: WallTime) -> WallTime {
     let parse = |text| jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text).ok();
     let date = headers.get(http::header::DATE).and_then(|date| parse(date.as_bytes()));

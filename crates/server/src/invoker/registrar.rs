@@ -76,7 +76,7 @@ async fn register(server: Arc<Server>, job: String, Discovery { url, name, asked
         let change = Some(Change::Register(register));
         Checked::new(command::plain(ROOT, Kind::ChangeDeployment(ChangeDeployment { change })))
     };
-    let register = match discover(&server.io, &signer, &url, false, &http::HeaderMap::new()).await {
+    let register = match discover(&server, &signer, &url, false, &http::HeaderMap::new()).await {
         Ok(found) => RegisterJob { found: Some(found), ..register.clone() },
         Err(NotDiscovered { why, has_answered }) => failed(&why, has_answered),
     };

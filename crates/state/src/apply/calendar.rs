@@ -23,8 +23,30 @@ pub(crate) fn set(apply: &mut Apply<'_>, set: &v1::SetCalendar) -> (v1::SetCalen
         apply.head.patient_until_ms = apply.head.cluster_time_ms + OUTAGE_PATIENCE.as_millis() as u64;
     }
     let back = if jumps { Duration::from_millis(ahead) } else { Duration::ZERO };
-    if apply.has(format::SERVICES) {
+    if apply.has(format::STEADY_TIME) {
+        cancel_jump(&mut apply.head, before, set);
+    } else if apply.has(format::SERVICES) {
         apply.head.calendar_back_ms += back.as_millis() as u64;
     }
     (v1::SetCalendarReply { now_ms }, back)
+}
+
+/// Keeps a step of the calendar from counting for sleeps and retention, unless time has really passed. The calendar has
+/// just gone from `before` to its value in `head`. A repeated command steps by nothing, and so has no second effect.
+fn cancel_jump(head: &mut v1::Head, before: u64, set: &v1::SetCalendar) {
+    let is_witnessed = set.without_jump_ms > 0;
+    if head.calendar_ms < before {
+        let back = before - head.calendar_ms;
+        // A clock that returns from a forward jump owes nothing, because that jump did not count.
+        let skipped = head.calendar_debt_ms.saturating_sub_signed(head.calendar_shift_ms);
+        head.calendar_debt_ms += if is_witnessed { back.saturating_sub(skipped) } else { back };
+        head.calendar_shift_ms += back.cast_signed();
+    } else if before > 0 {
+        let forward = head.calendar_ms - before;
+        let jump = if is_witnessed { forward.min(head.calendar_ms.saturating_sub(set.without_jump_ms)) } else { 0 };
+        // Each backward jump exceeds `SLOWED_MAX`, so a shorter step is an election or an outage, and no correction.
+        let repaid = if u128::from(forward) > SLOWED_MAX.as_millis() { forward.min(head.calendar_debt_ms) } else { 0 };
+        head.calendar_debt_ms -= repaid;
+        head.calendar_shift_ms -= jump.max(repaid).cast_signed();
+    }
 }

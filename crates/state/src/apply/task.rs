@@ -171,7 +171,7 @@ pub(crate) fn submit_with(
     if let Err(reject) = check_with(request) {
         return Ok(Err(reject));
     }
-    let now = calendar::now(&apply.head).unwrap_or_default().0;
+    let now = calendar::retention_now(&apply.head).0;
     let once = once_key(request.spec.as_ref().map_or("", |spec| &spec.name), &request.once);
     if let Some(row) = find_once(&apply.rows, &once, WallTime(now))? {
         return Ok(Ok(v1::SubmitTaskReply { id: row.task, name: row.name, created: false }));

@@ -10,6 +10,9 @@
 //!   it is ahead by at most an hour ────► it runs at half speed until it is right, so no time repeats
 //!   it is ahead by more ───────────────► it jumps back: a wrong date was corrected
 //! ```
+//!
+//! Dates and schedules follow every jump. Spans of time must not, so [sleeps](steady_at) and retention
+//! add a shift that cancels the jumps.
 
 use std::time::Duration;
 
@@ -39,10 +42,25 @@ pub fn now(head: &Head) -> Option<WallTime> {
     at(head, ClusterTime(head.cluster_time_ms))
 }
 
-/// Calendar time without its backward jumps; `None` until it is first set. Sleeps use it, so that setting the date back
-/// does not extend them.
+/// Calendar time without its jumps, on which sleeps run; `None` until it is first set.
 pub fn steady_at(head: &Head, time: ClusterTime) -> Option<WallTime> {
-    at(head, time).map(|time| WallTime(time.0 + head.calendar_back_ms))
+    at(head, time).map(|time| WallTime(time.0.saturating_add_signed(steady_shift_ms(head))))
+}
+
+/// How far [steady time](steady_at) is ahead of calendar time. It changes with every backward jump.
+pub fn steady_shift_ms(head: &Head) -> i64 {
+    head.calendar_shift_ms.saturating_add_unsigned(head.calendar_back_ms)
+}
+
+/// The time by which results and idempotency keys age. It equals calendar time until format 9, and leaves out the jumps
+/// from then on, so the upgrade ages no row.
+pub(crate) fn retention_at(head: &Head, time: ClusterTime) -> WallTime {
+    WallTime(at(head, time).unwrap_or_default().0.saturating_add_signed(head.calendar_shift_ms))
+}
+
+/// [`retention_at`] the last applied entry.
+pub(crate) fn retention_now(head: &Head) -> WallTime {
+    retention_at(head, ClusterTime(head.cluster_time_ms))
 }
 
 #[cfg(test)]

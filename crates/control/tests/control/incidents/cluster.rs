@@ -57,7 +57,7 @@ impl Cluster {
         }
         cluster.send(vec![
             Kind::RaiseFormat(v1::RaiseFormat { to: format::NEWEST, members: vec![1] }),
-            Kind::SetCalendar(v1::SetCalendar { now_ms: 1_800_000_000_000, after_outage: false }),
+            Kind::SetCalendar(v1::SetCalendar { now_ms: 1_800_000_000_000, ..Default::default() }),
         ]);
         cluster
     }

@@ -113,9 +113,10 @@ impl Ingress {
     pub(super) fn execution_time(&self, id: &str) -> Result<Option<u64>, Refusal> {
         let name = InvocationName { id: id.into(), ..Default::default() };
         let run = self.run_of(&self.view(|rows| object::find_invocation(rows, &name))?.found.unwrap_or_default())?;
-        let set_back_ms = self.server.reader.shared_view().map_or(0, |view| view.0.calendar_back_ms);
+        let shift_ms =
+            self.server.reader.shared_view().map_or(0, |view| cairn_state::calendar::steady_shift_ms(&view.0));
         Ok(run.invocation.map(|it| match run.timers.first() {
-            Some(timer) if it.stage() == Stage::Delayed => timer.due_ms.saturating_sub(set_back_ms),
+            Some(timer) if it.stage() == Stage::Delayed => timer.due_ms.saturating_sub_signed(shift_ms),
             _ => run.started_at_ms,
         }))
     }

@@ -265,6 +265,11 @@ fn on_step_ended(
 }
 
 pub(crate) fn start_run(apply: &mut Apply<'_>, start: &v1::StartJobRun) -> Result<u64, Fault> {
+    // The calendar may have jumped back since the leader has decided. The schedule would then wait for the wrong date.
+    let now = calendar::now(&apply.head).unwrap_or_default().0;
+    if apply.has(format::STEADY_TIME) && start.moment_ms > now + calendar::SLOWED_MAX.as_millis() as u64 / 2 {
+        return Ok(0);
+    }
     let found = find(&apply.rows, &start.name)?;
     // The leader's view may have been stale, so check again.
     let is_new = |job: &Job| start.moment_ms > job.last_ms && past::covering(&job.past, start.moment_ms).is_none();

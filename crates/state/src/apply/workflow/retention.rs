@@ -23,6 +23,7 @@ use crate::wording::frozen;
 pub(super) fn keep(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     apply.found.subtract(&mut apply.head.runs_live, 1, &*run);
     apply.head.runs_ended += 1;
+    run.ended_shift_ms = apply.head.calendar_shift_ms;
     account::add(apply, &run.workflow, -Delta::run(run))?;
     let namespace = rows::namespace::account::namespace_of(&apply.rows, &run.workflow)?;
     if store::quota_of(&apply.rows, &namespace)?.stored_bytes.is_some() {
@@ -49,7 +50,7 @@ fn schedule(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
 /// Counts an ended run as live again.
 pub(super) fn revive(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     RUN_ENDS.remove(&mut apply.rows, end_key(run))?;
-    (run.ended_at_ms, run.forget_at_ms) = (0, 0);
+    (run.ended_at_ms, run.forget_at_ms, run.ended_shift_ms) = (0, 0, 0);
     apply.found.subtract(&mut apply.head.runs_ended, 1, &*run);
     apply.head.runs_live += 1;
     account::add(apply, &run.workflow, Delta::run(run))
@@ -105,7 +106,7 @@ pub(super) fn forget(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault>
 }
 
 fn forget_of(apply: &mut Apply<'_>, ends: RunsByTime, most: usize) -> Result<usize, Fault> {
-    let now = calendar::now(&apply.head).unwrap_or_default();
+    let now = calendar::retention_now(&apply.head);
     let mut handled = 0;
     let mut rows = 0;
     while handled < most

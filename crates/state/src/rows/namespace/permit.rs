@@ -117,7 +117,7 @@ impl<R: Read> Deployer<'_, R> {
         if once.contains('\0') && self.rights.all().is_err() {
             invalid("once", frozen::access::ZERO_BYTE.into())?;
         }
-        if task::is_repeat(self.rows, &spec.name, once, calendar::now(self.head).unwrap_or_default())? {
+        if task::is_repeat(self.rows, &spec.name, once, calendar::retention_now(self.head))? {
             return Ok(());
         }
         store::check_task(self.rows, &namespace.name, input_bytes)??;

@@ -135,7 +135,7 @@ pub fn has_host(rows: &impl Read, host: u64, user: &str) -> Result<bool, Fault> 
 /// Converts a run's timers from steady time to calendar time, for display.
 fn as_shown(head: &v1::Head, mut run: Run) -> Run {
     for timer in &mut run.timers {
-        timer.due_ms = timer.due_ms.saturating_sub(head.calendar_back_ms);
+        timer.due_ms = timer.due_ms.saturating_sub_signed(crate::rows::calendar::steady_shift_ms(head));
     }
     run
 }

@@ -25,7 +25,7 @@ pub(crate) fn end_slot(run: &Run) -> Slot<RunKey> {
 /// A run's key in its table of ends. Its time is a day before the deletion, which by default is the end.
 pub(crate) fn end_key(run: &Run) -> TimedRunKey {
     let at_ms = if run.forget_at_ms == 0 { run.ended_at_ms } else { run.forget_at_ms.saturating_sub(KEPT_MS) };
-    TimedRunKey { at_ms, run: run.number }
+    TimedRunKey { at_ms: at_ms.saturating_add_signed(run.ended_shift_ms), run: run.number }
 }
 
 pub(crate) fn is_old(end: TimedRunKey, now: WallTime) -> bool {

@@ -21,8 +21,8 @@ pub fn is_due(head: &Head, rows: &impl Read, now: ClusterTime) -> Result<bool, F
     }
     let sleepers = calendar::steady_at(head, now).unwrap_or_default();
     Ok(next_due(rows)?.is_some_and(|due| due <= sleepers)
-        || retention::is_due(head, rows, calendar::at(head, now).unwrap_or_default())?
-        || object::has_old_results(rows, calendar::at(head, now).unwrap_or_default())?
+        || retention::is_due(head, rows, calendar::retention_at(head, now))?
+        || object::has_old_results(rows, calendar::retention_at(head, now))?
         || object::has_pending_notices(rows)?
         || UNANSWERED.all().has_rows(rows)?
         || hosts(rows)?.iter().any(|host| host.gone || is_lost(head, host, now))

@@ -57,7 +57,7 @@ impl World {
         let change = v1::MemberChange { members: members.collect(), author: String::new() }.encode_to_vec().into();
         world.entry(Body::Members { conf_state: Bytes::new(), change });
         world.apply(Kind::RaiseFormat(v1::RaiseFormat { to: format::NEWEST, members: vec![1] }));
-        world.apply(Kind::SetCalendar(v1::SetCalendar { now_ms: 1 << 40, after_outage: false }));
+        world.apply(Kind::SetCalendar(v1::SetCalendar { now_ms: 1 << 40, ..Default::default() }));
         world
     }
 

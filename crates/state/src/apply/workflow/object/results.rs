@@ -52,7 +52,7 @@ pub(super) fn keep(apply: &mut Apply<'_>, run: &Run, outcome: &CallOutcome) -> R
     let row = InvocationRow { outcome: Some(outcome.clone()), ..row };
     let bytes = row.encoded_len() as u64 + INDEX_BYTES;
     let kept_ms = run.invocation.as_ref().map_or(0, |it| it.idempotency_ms);
-    let until_ms = calendar::now(&apply.head).unwrap_or_default().0 + kept_ms;
+    let until_ms = calendar::retention_now(&apply.head).0 + kept_ms;
     // Before format 8 the counter may have wrapped.
     counters_mut(apply).results_bytes = counters(&apply.head).results_bytes.wrapping_add(bytes);
     account::add(apply, &run.workflow, Delta::bytes(bytes))?;
@@ -70,7 +70,7 @@ pub(super) fn unregister(apply: &mut Apply<'_>, run: &Run) -> Result<(), Fault> 
 
 /// Forgets up to `most` idempotency keys whose time has come, and returns their number.
 pub(crate) fn forget_results(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
-    let due = expired(calendar::now(&apply.head).unwrap_or_default()).take(&apply.rows, most)?;
+    let due = expired(calendar::retention_now(&apply.head)).take(&apply.rows, most)?;
     for listing @ OwnedRow { value: id, .. } in &due {
         sometimes!("an idempotency key was forgotten");
 
