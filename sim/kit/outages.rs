@@ -6,7 +6,7 @@ use std::time::Duration;
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{
-    AddDeploymentRequest, JobSpec, JobStep, Port, PutJob, Service, SubmitWith, TaskOptions, TaskSpec,
+    AddDeploymentRequest, DeclareDead, JobSpec, JobStep, Port, PutJob, Service, SubmitWith, TaskOptions, TaskSpec,
 };
 use cairn_node::{NodeBuilder, Origin, Role};
 use cairn_sdk::client::Client;
@@ -14,7 +14,7 @@ use cairn_sdk::client::Client;
 use super::{Simulation, simulate};
 use crate::host::timer::timeout;
 use crate::host::work::Speed;
-use crate::host::world::Host;
+use crate::host::world::{Down, Host};
 use crate::load::objects::drill::{self, Health};
 
 impl Simulation {
@@ -138,6 +138,68 @@ fn a_disconnected_attempt_is_replaced_only_after_its_end() {
             assert!(matches!(sim.running()[..], [task, instance] if task.min(instance) > 3), "{:?}", sim.running());
         })
     });
+}
+
+#[test]
+fn a_hold_ends_with_the_timeout_of_its_attempt() {
+    simulate(0..3, |sim| {
+        sim.clone().run(|client| async move {
+            let worker = sim.add_worker().await;
+            let command = ["sim", "9000000", "0", "stubborn"].map(String::from).into();
+            let spec = Some(TaskSpec { command, timeout_ms: 50_000, kill_grace_ms: 20_000, ..TaskSpec::default() });
+            let options = Some(TaskOptions { disconnect_ms: 3_600_000, ..TaskOptions::default() });
+            client.execute(Kind::SubmitWith(SubmitWith { spec, options, ..SubmitWith::default() })).await.unwrap();
+            sim.wait(1).await;
+            sim.cut_off(&worker);
+            sim.add_worker().await;
+            sim.wait(55).await;
+            assert_eq!(sim.running(), [1]);
+            sim.wait(30).await;
+            assert_eq!(sim.running(), [2]);
+        })
+    });
+}
+
+#[test]
+fn a_hold_ends_when_root_declares_the_worker_dead_or_its_node_is_reset() {
+    for is_reset in [false, true] {
+        simulate(0..2, move |sim| {
+            sim.clone().run(move |client| async move {
+                let declare = |uuid: &'static [u8]| {
+                    client.execute(Kind::DeclareDead(DeclareDead { worker: 4, uuid: uuid.into() }))
+                };
+                let worker = sim.add_worker().await;
+                submit(&client, 3_600_000).await;
+                put_service(&client, 3_600_000).await;
+                sim.wait(5).await;
+                sim.add_worker().await;
+                assert!(declare(b"").await.unwrap_err().to_string().contains("still has its lease"));
+                worker.down(Down::Power(cairn_simdisk::PowerCut { drop_permille: 0, tear_permille: 0 }));
+                client.remove_member(NodeId(4)).await.unwrap();
+                sim.wait(60).await;
+                assert!(declare(b"another node").await.is_err());
+                assert!(sim.running().is_empty());
+                if is_reset {
+                    let (io, node) = worker.boot();
+                    let origin = Origin::Join(vec![sim.0.members[0].address(0)]);
+                    node.spawn(async move {
+                        cairn_node::reset(&io).await.unwrap();
+                        let _node = NodeBuilder::new(io, worker.address(0))
+                            .origin(origin)
+                            .role(Role::Worker)
+                            .start()
+                            .await
+                            .unwrap();
+                        std::future::pending::<()>().await;
+                    });
+                } else {
+                    declare(b"").await.unwrap();
+                }
+                sim.wait(20).await;
+                assert_eq!(sim.running().len(), 2);
+            })
+        });
+    }
 }
 
 #[test]

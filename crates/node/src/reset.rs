@@ -1,20 +1,31 @@
 //! Takes a node out of its cluster without losing its volumes, so that it can join a cluster again or be restored.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_model::consensus::LOG_FILE;
 use cairn_model::error::{Context, Fault};
 use cairn_model::ids::{Address, ClusterId, NodeId};
 use cairn_model::io::Topology;
-use cairn_model::io::{Io, Launcher};
-use cairn_model::limits::{POWER_OFF_GRACE, WORKER_PERIOD};
+use cairn_model::io::{Disk, Io, Launcher};
+use cairn_model::limits::{POWER_OFF_GRACE, REQUEST_TIMEOUT, WORKER_PERIOD};
+use cairn_model::proto::v1::DeclareDead;
+use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::exit::Reason;
-use cairn_raft::log::RETIRED;
+use cairn_raft::log::{Log, RETIRED};
+use cairn_worker::{Desired, Refusal};
+use prost::Message as _;
 
 use crate::join;
 
 /// How long attempts may take to end after their deadline.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The file with the command that reports the attempts of this node's former identity as ended, until it is sent.
+const REPORT_FILE: &str = "retired-attempts";
+const REPORT_BYTES_MAX: u64 = 64;
+/// The pause before that report is sent again. A cluster before format 9 refuses it until it is upgraded.
+const REPORT_PAUSE: Duration = Duration::from_secs(10);
 
 /// The bits of a cluster's id that its restores inherit, and those that count them.
 const LINEAGE: u64 = 0xffff_ffff_0000_0000;
@@ -51,6 +62,9 @@ pub(crate) async fn is_replaced(io: &Io, own: ClusterId, seeds: &[Address], serv
 pub async fn reset(io: &Io) -> Result<(), Fault> {
     if let Some(launcher) = &io.launcher {
         end_attempts(io, &**launcher).await?;
+        if let Err(fault) = write_report(&*io.disk) {
+            tracing::warn!(%fault, "the cluster will not be told that this node's tasks have ended");
+        }
         let removed = launcher.overlay().map(|overlay| overlay.reconcile(&Topology::default()));
         removed.transpose().context(|| "remove the devices of private networks".into())?;
     }
@@ -65,6 +79,37 @@ pub async fn reset(io: &Io) -> Result<(), Fault> {
         io.disk.rename(name, &format!("{RETIRED}{name}")).and_then(|()| io.disk.sync_dir()).context(what)?;
     }
     Ok(())
+}
+
+fn write_report(disk: &dyn Disk) -> Result<(), Fault> {
+    let mut log = Log::open(disk)?;
+    let Some(identity) = log.identity()? else { return Ok(()) };
+    // A node has drawn its uuid before it got its identity.
+    let uuid = log.uuid(Default::default)?;
+    let report = DeclareDead { worker: identity.id.0, uuid: uuid.to_vec().into() }.encode_to_vec();
+    let write = || {
+        let file = disk.open(REPORT_FILE)?.0;
+        file.set_len(report.len() as u64)?;
+        file.write(0, &report)?;
+        file.sync_data()
+    };
+    write().context(|| format!("write {REPORT_FILE}"))
+}
+
+/// After a reset, tells the cluster that the attempts of this node's former identity have ended. Those with `disconnect`
+/// would otherwise be held for up to a day. An unrelated cluster does not know the uuid, and refuses.
+pub(crate) async fn report_ended(io: Io, cluster: Arc<dyn Desired>) {
+    let read = || -> std::io::Result<DeclareDead> {
+        let mut bytes = vec![0; io.disk.size(REPORT_FILE)?.min(REPORT_BYTES_MAX) as usize];
+        io.disk.open(REPORT_FILE)?.0.read(0, &mut bytes)?;
+        Ok(DeclareDead::decode(&*bytes)?)
+    };
+    // Without its uuid, the command would pass for root's.
+    let Some(report) = read().ok().filter(|report| !report.uuid.is_empty()) else { return };
+    while let Err(Refusal::Failed(_)) = cluster.execute(Kind::DeclareDead(report.clone()), REQUEST_TIMEOUT).await {
+        io.clock.sleep(REPORT_PAUSE).await;
+    }
+    let _ = io.disk.remove(REPORT_FILE);
 }
 
 /// Stops all attempts and removes their directories, whose tokens the next cluster may give again.

@@ -64,6 +64,7 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
         io.spawn.spawn("watch", Box::pin(remote.clone().run())),
         io.spawn.spawn("address", Box::pin(announce(io.clone(), remote.clone(), life))),
         io.spawn.spawn("servers", Box::pin(keep_servers(remote.clone(), servers, keeper))),
+        io.spawn.spawn("former attempts", Box::pin(crate::reset::report_ended(io.clone(), remote.clone()))),
         io.spawn.spawn("readiness", Box::pin(ready(remote.clone(), health.clone()))),
     ];
     if io.certificate_seconds().is_some() {

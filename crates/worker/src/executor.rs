@@ -102,7 +102,7 @@ pub(crate) struct Executor {
     launcher: Arc<dyn Launcher>,
     clock: Arc<dyn Clock>,
     /// Attempts that this incarnation of the node has started.
-    started: BTreeSet<Token>,
+    started: BTreeMap<Token, Monotonic>,
     /// Attempts whose launch is being retried, with the time of the first failure.
     failing: BTreeMap<Token, Monotonic>,
     /// The exits of attempts that could not be started, kept until the state has recorded them.
@@ -113,6 +113,18 @@ pub(crate) struct Executor {
     names: BTreeMap<Token, Option<String>>,
     /// For the next listing: the last `LOG_GAPS_MAX`.
     deleted: VecDeque<(Token, String)>,
+}
+
+/// Adds an attempt's `disconnect` to the end of the lease.
+///
+/// The cluster ends the hold at the reported start plus the timeout. The shim counts that timeout only once the program
+/// runs, which may be after the report. So without a lease, the attempt ends by the time since it was `launched`.
+fn with_disconnect(request: &LaunchRequest, launched: Option<Monotonic>, lease_end: Monotonic) -> Monotonic {
+    let end = lease_end + Duration::from_millis(request.options.disconnect_ms);
+    match launched.zip(request.launch.timeout) {
+        Some((launched, timeout)) => (launched + timeout + request.launch.kill_grace).clamp(lease_end, end),
+        None => end,
+    }
 }
 
 impl Executor {
@@ -126,16 +138,20 @@ impl Executor {
         let tokens: BTreeSet<Token> = wanted.iter().map(|wanted| wanted.request.launch.token).collect();
         self.not_started.retain(|token, _| tokens.contains(token));
         self.failing.retain(|token, _| tokens.contains(token));
-        self.started.retain(|token| tokens.contains(token));
+        self.started.retain(|token, _| tokens.contains(token));
         self.followers.retain(|token, _| tokens.contains(token));
         let found: BTreeMap<Token, Found> =
             self.launcher.list()?.into_iter().map(|found| (found.token, found)).collect();
         // Handle running attempts first, because launches are slow.
         for Wanted { request, stop, kills, .. } in wanted {
             let token = request.launch.token;
-            let disconnect = Duration::from_millis(request.options.disconnect_ms);
+            let launched = self.started.get(&token).copied();
             let running = found.get(&token).map(|found| found.exit.is_none());
-            match (running, stop, deadline.map(|deadline| self.until(&request.launch, deadline + disconnect))) {
+            match (
+                running,
+                stop,
+                deadline.map(|deadline| self.until(&request.launch, with_disconnect(request, launched, deadline))),
+            ) {
                 (Some(true), Some(reason), deadline) => {
                     let stopped = self.launcher.stop(token, *reason);
                     // Keep extending a stopping attempt: its grace period may outlast the lease. A past deadline kills
@@ -162,7 +178,7 @@ impl Executor {
             let token = request.launch.token;
             match stop {
                 _ if self.not_started.contains_key(&token) => {}
-                stop if *begun || self.started.contains(&token) => {
+                stop if *begun || self.started.contains_key(&token) => {
                     sometimes!("what an attempt ran in was gone");
                     self.launcher.end_unlisted(token);
                     self.note_not_started(token, stop.unwrap_or(Reason::Lost), "its directory was removed");
@@ -264,9 +280,9 @@ impl Executor {
         let requests: Vec<&LaunchRequest> = some.iter().map(|(request, _)| *request).collect();
         for (request, started) in requests.iter().zip(self.launcher.launch_requests(&requests, *deadline)) {
             // The next round may come only after the lease has ended.
-            if let (Ok(()), millis @ 1..) = (&started, request.options.disconnect_ms) {
+            if started.is_ok() && request.options.disconnect_ms > 0 {
                 let token = request.launch.token;
-                note(token, "extend", self.launcher.extend(token, *deadline + Duration::from_millis(millis)));
+                note(token, "extend", self.launcher.extend(token, with_disconnect(request, Some(now), *deadline)));
             }
             self.note_started(request.launch.token, now, started);
         }
@@ -274,7 +290,7 @@ impl Executor {
 
     fn note_started(&mut self, token: Token, now: Monotonic, started: io::Result<()>) {
         match started {
-            Ok(()) => drop(self.started.insert(token)),
+            Ok(()) => drop(self.started.insert(token, now)),
             // The node was paused past its lease. The next round shows whether the attempt is still assigned here.
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
                 sometimes!("the lease had ended before a task was started");

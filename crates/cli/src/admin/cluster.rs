@@ -123,7 +123,12 @@ pub(super) async fn remove(client: &Client, id: NodeId, output: Output) -> Resul
     // Without a majority this fails, and the removal says why.
     let mut stranded = super::volume::on_worker(client, id).await.unwrap_or_default();
     stranded.extend(super::volume::of_services_on(client, id).await.unwrap_or_default());
+    let held = super::worker::held_tasks(client, id).await.unwrap_or_default();
     client.remove_member(id).await?;
+    if !held.is_empty() {
+        tell!("warning: these tasks may still run there, and wait for their `disconnect`: {}", held.join(", "));
+        tell!("once that machine is off, end the wait with: cairn worker declare-dead {id}");
+    }
     for (vm, volume) in &stranded {
         tell!("warning: the volume {volume} is on worker {id}; {vm} cannot start until a worker has it");
     }

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use cairn_jobs::worker::WorkerName;
 pub(super) use cairn_jobs::worker::status_name;
 use cairn_model::ids::NodeId;
-use cairn_model::proto::v1::{Counted, Member, MemberRole, Worker, WorkerStatus};
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{Counted, DeclareDead, Member, MemberRole, Worker, WorkerStatus, reply};
 use cairn_model::rules::member::is_server;
 use cairn_model::rules::scheduling::{self, units_of};
 use cairn_model::rules::task;
@@ -36,6 +37,16 @@ pub enum WorkerCommand {
     Resume {
         /// Name or id of the worker, as `list` shows it
         worker: WorkerName,
+    },
+    /// Declare that an offline worker's machine is off, so that its tasks with `disconnect` can start elsewhere
+    ///
+    /// If the machine is only cut off from the cluster, those tasks run twice at the same time. Turn it off first.
+    DeclareDead {
+        /// Name or id of the worker; the id, if it was removed
+        worker: WorkerName,
+        /// Confirm that the machine is off. Without this, the command only lists the tasks, and exits with 1
+        #[arg(long)]
+        yes: bool,
     },
     /// Print the certificate of the CA that issues workers' certificates, for scrapers of their metrics
     Ca,
@@ -128,6 +139,41 @@ async fn status(client: &Client, name: &WorkerName, output: Output) -> Result<()
     Ok(())
 }
 
+/// The names of the tasks with `disconnect` on a worker.
+pub(super) async fn held_tasks(client: &Client, id: NodeId) -> Result<Vec<String>, Failure> {
+    let mut tasks = crate::task::list(&client.in_namespace("")).await?;
+    tasks.retain(|it| !task::disconnect(it).is_zero() && task::current(it).is_some_and(|it| it.worker == id.0));
+    Ok(tasks.iter().map(|it| task::name(it).to_owned()).collect())
+}
+
+async fn declare_dead(client: &Client, id: NodeId, is_confirmed: bool, output: Output) -> Result<(), Failure> {
+    if !is_confirmed {
+        let tasks = held_tasks(client, id).await?;
+        if tasks.is_empty() {
+            return Err(Failure::Refused(format!(
+                "worker {id} has no task with `disconnect`, so nothing waits for it"
+            )));
+        }
+        return Err(Failure::Refused(format!(
+            "these tasks may still run on worker {id}: {}. If its machine is only cut off from the cluster, they will run \
+             twice at the same time. Make sure that the machine is off, and repeat the command with --yes",
+            tasks.join(", ")
+        )));
+    }
+    let request = DeclareDead { worker: id.0, ..DeclareDead::default() };
+    let reply::Kind::DeclareDead(reply) = client.execute(Kind::DeclareDead(request)).await? else {
+        return Err(Failure::Refused("the member has sent a reply of another kind".into()));
+    };
+    let ended = reply.ended;
+    output::told(
+        output,
+        &json!({ "id": id.0, "ended_attempts": ended }),
+        &[id.to_string(), ended.to_string()],
+        format_args!("worker {id} is declared dead; attempts ended: {ended}"),
+    );
+    Ok(())
+}
+
 /// The row for scripts, with what only people read.
 fn table_row(listed @ (worker, _): &Listed) -> Vec<String> {
     let mut row = worker_row(listed);
@@ -145,6 +191,9 @@ impl WorkerCommand {
         let set = match self {
             Self::List => return all(&client).await.map(|workers| list(connection.output, &workers)),
             Self::Status { worker } => return status(&client, worker, connection.output).await,
+            Self::DeclareDead { worker, yes } => {
+                return declare_dead(&client, id_of(&client, worker).await?, *yes, connection.output).await;
+            }
             Self::Ca => {
                 let pem = client.authorities().await?.workers;
                 match connection.output {

@@ -434,6 +434,7 @@ fn describe(task: &Task, waiting_for: &str) {
         // Cluster time stands still without a leader, so the end may be later.
         let due = task.submitted_at_ms + attempt.lost_from_ms.saturating_sub(task.submitted_ms);
         say!("disconnected: unless worker {} returns, it is held until {} at least", attempt.worker, time_text(due));
+        say!("if that machine is off, root can end the wait: cairn worker declare-dead {}", attempt.worker);
     }
     // An instance is restarted without end.
     let limit = if task.instance.is_some() { String::new() } else { format!("  retries allowed: {}", spec.retries) };

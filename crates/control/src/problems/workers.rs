@@ -1,13 +1,11 @@
 //! Workers that are offline or full, and drains that are stuck. There may be thousands of workers, so their rows
 //! decide, and none is called.
 
-use std::collections::BTreeSet;
-
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::WORKER_LEASE;
 use cairn_model::problems::{Kind, Problem, RUNBOOKS, Scope, Subject};
-use cairn_model::proto::v1::{Head, Member, MemberRole, WorkerStatus};
+use cairn_model::proto::v1::{Head, Member, MemberRole, Task, Worker, WorkerStatus};
 use cairn_model::rules::scheduling::title;
 use cairn_model::time::ClusterTime;
 use cairn_state::table::View;
@@ -18,7 +16,6 @@ use super::Findings;
 pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Result<(), Fault> {
     // Leases stand still without a leader.
     let now = ClusterTime(head.cluster_time_ms);
-    let mut listed = BTreeSet::new();
     for row in member::all(rows)? {
         let worker = worker::find(rows, NodeId(row.id))?;
         let is_worker_only = row.role() == MemberRole::Worker;
@@ -28,6 +25,8 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
         let what = match &worker {
             _ if !is_worker_only => continue,
             None => "has joined, and has not registered",
+            // It is listed below, with its task.
+            Some(worker) if held_task(rows, worker)?.is_some() => continue,
             // An operator has taken it out of service.
             Some(worker) if worker.drain_wanted => continue,
             Some(worker) if worker.status() == WorkerStatus::Offline => "is offline",
@@ -35,7 +34,6 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
             Some(_) => continue,
         };
         let Member { id, address, .. } = row;
-        listed.insert(NodeId(id));
         let text = format!(
             "Worker {} at {address} {what}. Start it, or remove it: cairn cluster remove {id}; see {RUNBOOKS}#replace-a-worker",
             worker.as_ref().map_or(id.to_string(), title)
@@ -63,14 +61,13 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
         }
     }
     // A removed or drained worker is a problem only while an attempt with `disconnect` may still run there.
-    for worker in worker::all(rows)?.into_iter().filter(|it| it.status() == WorkerStatus::Offline) {
+    for worker in worker::all(rows)? {
         let id = NodeId(worker.id);
-        if !listed.contains(&id)
-            && let Some(task) = task::of_worker(rows, id)?.into_iter().find(task::is_disconnected)
-        {
+        if let Some(task) = held_task(rows, &worker)? {
             let left = task::current(&task).map_or(0, |it| it.lost_from_ms.saturating_sub(now.0)).div_ceil(60_000);
             let text = format!(
-                "Worker {} is offline. Task {} may still run there, and keeps its name for {left} more minutes",
+                "Worker {} is offline. Task {} may still run there, and keeps its name for {left} more minutes. Start the \
+                 worker, or if its machine is off for certain: cairn worker declare-dead {id}",
                 title(&worker),
                 task.id
             );
@@ -78,4 +75,12 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
         }
     }
     Ok(())
+}
+
+/// One of the tasks that `disconnect` holds on an offline worker.
+fn held_task(rows: &View, worker: &Worker) -> Result<Option<Task>, Fault> {
+    if worker.status() != WorkerStatus::Offline {
+        return Ok(None);
+    }
+    Ok(task::of_worker(rows, NodeId(worker.id))?.into_iter().find(task::is_disconnected))
 }

@@ -85,7 +85,10 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::OpenSession(_) | command::Kind::KeepSession(_) => Ok(()),
         command::Kind::CloseSession(_) | command::Kind::ExpireSessions(_) => Ok(()),
         command::Kind::StopTask(_) | command::Kind::AssignTasks(_) => Ok(()),
-        command::Kind::SetWorkerStatus(_) | command::Kind::ExpireWorkers(_) | command::Kind::StopJob(_) => Ok(()),
+        command::Kind::SetWorkerStatus(_)
+        | command::Kind::DeclareDead(_)
+        | command::Kind::ExpireWorkers(_)
+        | command::Kind::StopJob(_) => Ok(()),
         command::Kind::ReportHealth(_) | command::Kind::RecordAudit(_) => Ok(()),
         command::Kind::RecordRuns(record) => workflow::check_records(record),
         command::Kind::ChangeRun(change) => workflow::check_change(change),

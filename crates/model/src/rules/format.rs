@@ -67,6 +67,8 @@ pub const STABLE_RUN_KEYS: u32 = 9;
 pub const HEALING: u32 = 9;
 /// The first format in which jumps of the calendar count neither for sleeps nor for retention.
 pub const STEADY_TIME: u32 = 9;
+/// The first format in which a `disconnect` hold ends with the attempt's timeout, or when its worker is declared dead.
+pub const ENDING_HOLDS: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -194,6 +194,7 @@ use self::Visibility::Visible;
         Kind::EnableExecutor(_)  => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  7),
         Kind::RunExecutor(_)     => row(User,                                      Growth::Tasks, Refused, Single,  SHORT,           Visible, 7),
         Kind::Repair(_)          => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 8),
+        Kind::DeclareDead(_)     => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
             let growth = all().map(|one| one.growth).max().unwrap_or(Growth::None);

@@ -98,6 +98,7 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             }
             None => return Ok(None),
         },
+        Kind::DeclareDead(it) => entry("worker declare-dead", it.worker.to_string(), ""),
         Kind::Repair(it) => entry("cluster repair", &it.delete, if it.delete.is_empty() { "" } else { "delete" }),
         Kind::DeleteVolume(delete) => entry("volume delete", &delete.name, ""),
         Kind::DecideCopy(v1::DecideCopy { worker, copy, adopts }) => {

@@ -8,26 +8,40 @@
 //!
 //! The worker ends an attempt at the end of its lease plus `disconnect`. The cluster counts from the expiry, which is
 //! later, and the tenth covers clock drift. Until then the attempt stays assigned, so it keeps its name and its room.
+//!
+//! The hold ends sooner if the attempt's timeout has certainly ended it, or if its worker is declared dead.
 
 use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
-use cairn_model::limits::{CLOCK_DRIFT_PPM_MAX, EXIT_MESSAGE_BYTES_MAX, KEPT_LEASE};
+use cairn_model::limits::{CLOCK_DRIFT_PPM_MAX, EXIT_MESSAGE_BYTES_MAX, KEPT_LEASE, KILL_GRACE};
 use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{Exit, Head, Task};
+use cairn_model::proto::v1::{DeclareDead, DeclareDeadReply, Exit, Head, MemberRole, Task, WorkerStatus};
 use cairn_model::rules::format;
 
-use crate::apply::{Apply, save, task};
-use crate::rows::{self, service, worker};
+use crate::apply::{Apply, event, save, task};
+use crate::rows::{self, member, service, worker};
 use crate::schema::TASKS;
 use crate::storage::Rows;
-use crate::wording::frozen;
+use crate::wording::{EventDetail, RefusalDetail, frozen};
 
 const _: () = assert!((1_000_000 + CLOCK_DRIFT_PPM_MAX) * 10 <= (1_000_000 - CLOCK_DRIFT_PPM_MAX) * 11);
 
 fn lost_from_ms(head: &Head, span: Duration) -> u64 {
-    head.cluster_time_ms + (span.as_millis() as u64 * 11).div_ceil(10)
+    head.cluster_time_ms + with_drift(span.as_millis() as u64)
+}
+
+fn with_drift(span_ms: u64) -> u64 {
+    (span_ms * 11).div_ceil(10)
+}
+
+/// When its timeout has certainly ended a task's attempt. `None` if it has no timeout, or its start was not reported.
+fn timed_out_ms(task: &Task) -> Option<u64> {
+    let spec = task.spec.as_ref().filter(|spec| spec.timeout_ms > 0)?;
+    let attempt = task.attempts.last().filter(|attempt| attempt.started_ms > 0)?;
+    let grace_ms = if spec.kill_grace_ms == 0 { KILL_GRACE.as_millis() as u64 } else { spec.kill_grace_ms };
+    Some(attempt.started_ms + with_drift(spec.timeout_ms + grace_ms))
 }
 
 /// Ends the attempts that have certainly stopped. Returns when the next one will have, or 0.
@@ -41,16 +55,58 @@ pub(crate) fn lose_due(apply: &mut Apply<'_>, worker: NodeId) -> Result<u64, Fau
             attempt.lost_from_ms = lost_from_ms(&apply.head, span);
             save::task(apply, &task)?;
         }
+        let timed_out_ms = timed_out_ms(&task).filter(|_| apply.has(format::ENDING_HOLDS)).unwrap_or(u64::MAX);
+        if let Some(attempt) = task.attempts.last_mut().filter(|it| timed_out_ms < it.lost_from_ms) {
+            attempt.lost_from_ms = timed_out_ms;
+            save::task(apply, &task)?;
+        }
         if let Some(attempt) = task.attempts.last().filter(|it| it.lost_from_ms > apply.head.cluster_time_ms) {
             later.push(attempt.lost_from_ms);
             continue;
         }
         sometimes!("a lost worker had tasks");
-        let message = frozen::task::lease_ended(worker);
-        let exit = explain(apply, &task, Exit { reason: Reason::Lost.into(), message, ..Exit::default() });
+        let has_timed_out = task.attempts.last().is_some_and(|it| it.lost_from_ms == timed_out_ms);
+        let exit = if has_timed_out { lost(worker) } else { explain(apply, &task, lost(worker)) };
         task::end_attempt(apply, &mut task, exit)?;
     }
     Ok(later.into_iter().min().unwrap_or(0))
+}
+
+fn lost(worker: NodeId) -> Exit {
+    Exit { reason: Reason::Lost.into(), message: frozen::task::lease_ended(worker), ..Exit::default() }
+}
+
+/// Ends the attempts that are held on a worker. If it returns all the same, it finds them unassigned, and stops them.
+pub(crate) fn declare_dead(
+    apply: &mut Apply<'_>,
+    request: &DeclareDead,
+) -> Result<Result<DeclareDeadReply, RefusalDetail<'static>>, Fault> {
+    let id = NodeId(request.worker);
+    let Some(row) = worker::find(&apply.rows, id)? else {
+        return Ok(Err(RefusalDetail::WorkerNotFound { worker: id.0 }));
+    };
+    if !request.uuid.is_empty() {
+        // A copy of a data directory has the uuid too, so the worker must also have been removed.
+        let former = member::find(&apply.rows, id)?;
+        if !former.is_some_and(|it| it.uuid == request.uuid && it.role() == MemberRole::Removed) {
+            return Ok(Err(RefusalDetail::WorkerNotFound { worker: id.0 }));
+        }
+    } else if row.status() != WorkerStatus::Offline {
+        return Ok(Err(RefusalDetail::WorkerHasLease { worker: id.0 }));
+    }
+    let mut ended = 0;
+    for task in rows::task::ids_of_worker(&apply.rows, id)? {
+        let Some(mut task) = rows::task::find(&apply.rows, task)? else { continue };
+        if !rows::task::disconnect(&task).is_zero() {
+            task::end_attempt(apply, &mut task, lost(id))?;
+            ended += 1;
+        }
+    }
+    if ended > 0 {
+        let worker = event::worker_title(apply, id)?;
+        event::note_node(apply, id.0, EventDetail::WorkerDeclaredDead { worker, attempts: ended })?;
+    }
+    Ok(Ok(DeclareDeadReply { ended }))
 }
 
 /// The worker has a lease again.

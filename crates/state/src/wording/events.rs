@@ -24,6 +24,9 @@ codes! {
     /// `silent_s` counts the seconds since its last renewal.
     WorkerLost { worker: WorkerTitle, silent_s: u64 } = "worker_lost", "worker lost"
         => format!("worker {worker} has not renewed its lease for {silent_s} s");
+    /// `attempts` counts those that `disconnect` had held there.
+    WorkerDeclaredDead { worker: WorkerTitle, attempts: u64 } = "worker_declared_dead", "worker dead"
+        => format!("worker {worker} was declared dead, which has ended {attempts} of its attempts");
     TaskPreempted { task: TaskTitle<'a>, worker: WorkerTitle, by: TaskTitle<'a> } = "task_preempted", "preempted"
         => format!("{task} on worker {worker} is stopped for {by}, whose priority is higher");
 

@@ -35,6 +35,9 @@ codes! {
         => format!("job {job} is neither a service nor a schedule");
     NothingToPromote { job: &'a str } = "nothing_to_promote", Reject::Conflict
         => format!("job {job} has no update that waits for promotion");
+    WorkerNotFound { worker: u64 } = "worker_not_found", Reject::NotFound => format!("worker {worker}");
+    WorkerHasLease { worker: u64 } = "worker_has_lease", Reject::Conflict
+        => format!("worker {worker} still has its lease; turn its machine off, and wait until it is listed as offline");
 }
 
 /// What a command returns instead of its reply.
