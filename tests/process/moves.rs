@@ -124,6 +124,8 @@ fn postgresql_moves_and_loses_no_committed_row() {
     site.cairn(0, &["task", "exec", "db/0", "--", "sh", "-ec", fill]);
     let kept = listing(&site.volume(site.home()));
     assert!(kept.contains("kept/hard f 604") && kept.contains("/nowhere"), "{kept}");
+    let used = || site.copies()[0]["used_bytes"].as_u64().unwrap_or(0);
+    until("the size counts the ballast, and no hole", || (150 << 20..1 << 29).contains(&used()));
 
     for kills_source in [true, false] {
         let (source, target) = (site.home(), 5 - site.home());

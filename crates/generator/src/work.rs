@@ -112,6 +112,7 @@ pub(crate) fn register(it: &Source<'_, '_>) -> RegisterWorker {
         counted: gpus(2),
         is_disk_full: it.one_in(12),
         is_disk_short: it.one_in(12),
+        volume_room_bytes: it.pick(&[None, Some(0), Some(1 << 40), Some(1 << 40)]),
     }
 }
 
@@ -280,6 +281,7 @@ pub(crate) fn volumes(it: &Source<'_, '_>) -> ReportVolumes {
         worker: it.pick(&[volume.home, volume.home, worker(it).id]),
         inventory: Some(Inventory { copies: vec![copy] }),
         volumes: vec![VolumeReport {
+            is_busy: it.one_in(4),
             name: volume.name,
             manifest,
             token,

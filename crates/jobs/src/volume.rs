@@ -37,16 +37,11 @@ impl Row<'_> {
         }
     }
 
-    /// The space that a VM's disk takes at its home.
+    /// The space that the volume takes at its home. `None` for a service's volume that was not measured yet.
     pub fn used_bytes(&self) -> Option<u64> {
-        // The files of a service are not counted: there may be millions.
-        Some(
-            self.volume
-                .filter(|volume| volume.home == self.worker && volume.place.is_none())?
-                .manifest
-                .as_ref()?
-                .used_bytes,
-        )
+        let volume = self.volume.filter(|volume| volume.home == self.worker)?;
+        let bytes = volume.manifest.as_ref()?.used_bytes;
+        (bytes > 0 || volume.place.is_none()).then_some(bytes)
     }
 }
 

@@ -145,7 +145,19 @@ impl Shared {
         let understands = if self.volumes.is_some() { UNDERSTANDS } else { task::SERVICES };
         let (counted, is_disk_full) = (self.offer.counted(), launcher.is_some_and(|launcher| launcher.is_disk_full()));
         let is_disk_short = launcher.is_some_and(|launcher| launcher.is_disk_short());
-        RegisterWorker { worker, capacity, features, life, understands, volumes, counted, is_disk_full, is_disk_short }
+        let volume_room_bytes = launcher.and_then(|launcher| launcher.volume_store()?.room());
+        RegisterWorker {
+            worker,
+            capacity,
+            features,
+            life,
+            understands,
+            volumes,
+            counted,
+            is_disk_full,
+            is_disk_short,
+            volume_room_bytes,
+        }
     }
 
     fn take_lease(&self, new: Lease) {

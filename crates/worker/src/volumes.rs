@@ -22,7 +22,7 @@ use cairn_model::rules::{task, volume};
 use cairn_model::time::Monotonic;
 
 use crate::offload::Offload;
-use crate::transfer::{Pull, PullError, VolumeStore};
+use crate::transfer::{Pull, PullError, VolumeStore, open_store};
 use crate::{Refusal, Shared};
 
 /// How often the volumes and the VMs' status are read, and the progress of a move is reported.
@@ -34,6 +34,10 @@ const IDLE_PERIOD: Duration = Duration::from_secs(1);
 struct Keeper {
     shared: Arc<Shared>,
     store: VolumeStore,
+    /// Another thread, because the last step of a pull can take minutes, and must not hold back the reports.
+    pull_store: VolumeStore,
+    /// `Volumes::files_handled` at the last survey.
+    files_handled: u64,
     launcher: Offload<dyn Launcher>,
     inventory: Inventory,
     surveyed: Option<Monotonic>,
@@ -54,9 +58,20 @@ struct Pulling {
 /// Runs for as long as the worker lives.
 pub(crate) async fn keep(shared: Arc<Shared>) {
     let (Some(store), Some(launcher)) = (shared.volumes.clone(), shared.io.launcher.clone()) else { return };
+    let Some(pull_store) = open_store(&shared.io) else { return };
     let launcher = Offload::start(&*shared.io.spawn, "orders", launcher);
     let (inventory, surveyed, reported, pulls) = Default::default();
-    let mut keeper = Keeper { shared: shared.clone(), store, launcher, inventory, surveyed, reported, pulls };
+    let mut keeper = Keeper {
+        shared: shared.clone(),
+        store,
+        pull_store,
+        files_handled: 0,
+        launcher,
+        inventory,
+        surveyed,
+        reported,
+        pulls,
+    };
     loop {
         if let Err(fault) = keeper.round().await
             && !fault.is_corruption()
@@ -87,10 +102,18 @@ impl Keeper {
         let is_due = self.surveyed.is_none_or(|at| now.since(at) >= SURVEY_PERIOD);
         self.pulls
             .retain(|token, _| work.volumes.iter().flat_map(|volume| &volume.orders).any(|it| it.token == *token));
+        let is_busy = is_due && self.has_handled_files();
         for (volume, home) in work.volumes.iter().zip(&work.homes) {
             let Some(order) = volume.orders.first() else { continue };
-            let news = self.execute(volume, order, home).await;
-            let is_news = |news: &VolumeReport| news.result.is_some() || is_due && news.progress != order.progress;
+            let mut news = self.execute(volume, order, home).await;
+            // The transfers of a worker share a thread, so one that waits for another is not stalled either.
+            if is_busy && volume.is_outgoing() {
+                let empty = || VolumeReport { name: volume.name.clone(), token: order.token, ..Default::default() };
+                news.get_or_insert_with(empty).is_busy = true;
+            }
+            let is_news = |news: &VolumeReport| {
+                news.result.is_some() || news.is_busy || is_due && news.progress != order.progress
+            };
             report.volumes.extend(news.filter(is_news));
         }
         report.volumes.truncate(VOLUME_REPORTS_MAX / 2);
@@ -113,6 +136,13 @@ impl Keeper {
             Err(Refusal::Failed(why)) => tracing::info!(why, "a report of volumes did not get through"),
         }
         Ok(())
+    }
+
+    /// Whether transfers have worked on more files since the last call.
+    fn has_handled_files(&mut self) -> bool {
+        let volumes = self.shared.io.launcher.as_ref().and_then(|launcher| launcher.volume_store());
+        let handled = volumes.map_or(0, |volumes| volumes.files_handled());
+        std::mem::replace(&mut self.files_handled, handled) != handled
     }
 
     /// Removes what is to be discarded, and adds what the cluster does not know to a report. Returns the stamps of the
@@ -234,7 +264,7 @@ impl Keeper {
     fn pull(&mut self, volume: &Volume, generation: u64, home: &str) -> &Pulling {
         self.pulls.retain(|token, pulling| *token != generation || pulling.home == home);
         let (source, desired) = ((volume.home, home.to_owned()), self.shared.desired.clone());
-        let (io, store, name) = (self.shared.io.clone(), self.store.clone(), volume.name.clone());
+        let (io, store, name) = (self.shared.io.clone(), self.pull_store.clone(), volume.name.clone());
         let own = self.shared.id;
         self.pulls.entry(generation).or_insert_with(|| {
             let pull = Pull { io: io.clone(), store, name, generation, source, desired, progress: Arc::default() };

@@ -305,6 +305,7 @@ impl Driver {
                     self.apply(Kind::RegisterWorker(v1::RegisterWorker {
                         is_disk_full: false,
                         is_disk_short: false,
+                        volume_room_bytes: None,
                         worker: *worker,
                         capacity,
                         features,
@@ -428,6 +429,7 @@ fn register(features: &[&str]) -> Kind {
     Kind::RegisterWorker(v1::RegisterWorker {
         is_disk_full: false,
         is_disk_short: false,
+        volume_room_bytes: None,
         worker: 1,
         capacity,
         features,

@@ -219,7 +219,7 @@ impl Shims {
         let masks = Masks::of(request);
         let (volumes, templates) = match user.owner.is_some() || driver::select(options).is_sandboxed() {
             true => (Path::new(MOUNT_POINT).join(MOUNTED_VOLUMES), Path::new(MOUNT_POINT).join(WORK)),
-            false => (self.volumes.0.join(&launch.volume).join(DATA), dir.join(WORK)),
+            false => (self.volumes.path.join(&launch.volume).join(DATA), dir.join(WORK)),
         };
         let directories =
             Directories { volumes: volumes.display().to_string(), templates: templates.display().to_string() };
@@ -277,7 +277,7 @@ impl Shims {
             reload_signal: template::reload_signal(&options.templates).unwrap_or_default().into(),
             fixed_hash: rendered.fixed_hash,
             volume: (!options.volumes.is_empty()).then(|| DirectoryVolume {
-                dir: self.volumes.0.join(&launch.volume),
+                dir: self.volumes.path.join(&launch.volume),
                 names: options.volumes.clone(),
                 placement: request.placement.clone(),
                 is_borrowed: !options.volumes_of.is_empty(),

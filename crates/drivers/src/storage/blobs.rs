@@ -58,6 +58,11 @@ pub(super) fn lacking_bytes(dir: &Path, bytes: u64) -> io::Result<u64> {
     Ok(bytes.saturating_add(SPARE).saturating_sub(space(dir)?.0))
 }
 
+/// How many more bytes the file system of `dir` can take.
+pub(super) fn room(dir: &Path) -> io::Result<u64> {
+    Ok(space(dir)?.0.saturating_sub(SPARE))
+}
+
 /// Checks that the file system of `dir` has room for `bytes` more.
 pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
     let free = space(dir)?.0;

@@ -1,5 +1,6 @@
 //! Files: a node's data directory, blobs and volumes, and the files that users name on the command line.
 
+mod activity;
 pub mod archive;
 pub mod atomic;
 pub(crate) mod blobs;
@@ -12,6 +13,7 @@ pub(crate) mod prepared;
 pub(crate) mod raw;
 pub(crate) mod removal;
 pub(crate) mod scratch;
+mod sizes;
 pub mod tree;
 mod uncached;
 pub mod user_files;

@@ -31,10 +31,12 @@ use nix::unistd::{Whence, lseek};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::activity::{Activity, Pass};
 use super::atomic::replace;
-use super::blobs::{check_space, plain};
+use super::blobs::{check_space, plain, room};
 use super::listings::Listings;
 use super::raw::{RAW_DISK, RawVolume, is_snapshot_file};
+use super::sizes::Sizes;
 use super::tree::{Layout, source, target};
 use crate::driver::qemu::image;
 use crate::storage::removal::remove_all;
@@ -57,6 +59,8 @@ const DIRECTORY_ID: &str = ".directory";
 pub(crate) const NEW: &str = "new";
 const PARTIAL: &str = "partial";
 const REMOVED: &str = "removed";
+/// The free space is reported in multiples of this.
+const ROOM_STEP_BYTES: u64 = 4 << 20;
 /// How long the creator of a volume may take to lock its new directory.
 const LOCK_DELAY: Duration = Duration::from_secs(2);
 
@@ -70,7 +74,12 @@ struct Checkpoint {
 }
 
 /// The directory of volumes, which is created on first use.
-pub(crate) struct VolumeDir(pub(crate) PathBuf, Listings);
+pub(crate) struct VolumeDir {
+    pub(crate) path: PathBuf,
+    listings: Listings,
+    activity: Activity,
+    sizes: Sizes,
+}
 
 /// Whether a file of a volume is a kernel or an initial ramdisk.
 pub(crate) fn is_blob(name: &str) -> bool {
@@ -218,7 +227,12 @@ fn remove_in_background(dir: &Path) -> io::Result<()> {
 impl VolumeDir {
     /// Opens the volumes under a data directory.
     pub(crate) fn new(data_dir: &Path) -> Self {
-        let volumes = Self(data_dir.join("volumes"), Listings::default());
+        let volumes = Self {
+            path: data_dir.join("volumes"),
+            listings: Listings::default(),
+            activity: Activity::default(),
+            sizes: Sizes::default(),
+        };
         for interrupted in volumes.with_extension(REMOVED) {
             let _ = std::thread::Builder::new().spawn(move || remove_all(&interrupted));
         }
@@ -226,12 +240,12 @@ impl VolumeDir {
     }
 
     fn with_extension(&self, extension: &str) -> Vec<PathBuf> {
-        let paths = fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path());
+        let paths = fs::read_dir(&self.path).into_iter().flatten().flatten().map(|entry| entry.path());
         paths.filter(|path| path.extension().is_some_and(|end| end == extension)).collect()
     }
 
     fn dir(&self, name: &str) -> io::Result<PathBuf> {
-        Ok(self.0.join(plain(name)?))
+        Ok(self.path.join(plain(name)?))
     }
 
     fn partial(&self, name: &str) -> io::Result<PathBuf> {
@@ -240,7 +254,7 @@ impl VolumeDir {
 
     /// The names of all complete volumes.
     pub(crate) fn names(&self) -> Vec<String> {
-        let names = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let names = fs::read_dir(&self.path).into_iter().flatten().flatten();
         let names = names.filter_map(|entry| entry.file_name().into_string().ok());
         names.filter(|name| plain(name).is_ok()).collect()
     }
@@ -262,10 +276,19 @@ impl VolumeDir {
         let _ = self.dir(name).and_then(|dir| remove_in_background(&dir));
     }
 
+    fn forget_transfer(&self, dir: &Path) {
+        self.listings.forget(dir);
+        self.activity.forget(dir);
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Layout> {
+        source::list(&dir.join(DATA), &mut self.activity.counter(dir, Pass::List))
+    }
+
     /// The layout of a service's volume that has this file.
     fn listing(&self, dir: &Path, file: &str) -> io::Result<Arc<Layout>> {
         let has_it = |layout: &Layout| layout.files.iter().any(|it| it.name == file);
-        let layout = self.1.get(dir, has_it, || source::list(&dir.join(DATA)))?;
+        let layout = self.listings.get(dir, has_it, || self.list(dir))?;
         if has_it(&layout) {
             Ok(layout)
         } else {
@@ -275,7 +298,7 @@ impl VolumeDir {
 
     /// The layout of a partial copy whose index has arrived. Its directories exist.
     fn received(&self, partial: &Path) -> io::Result<Arc<Layout>> {
-        self.1.get(
+        self.listings.get(
             partial,
             |_| true,
             || {
@@ -284,14 +307,15 @@ impl VolumeDir {
                 if layout.files[0].name != name {
                     return Err(io::Error::new(io::ErrorKind::InvalidData, "the list of its files is incomplete"));
                 }
-                target::prepare(&partial.join(DATA), &layout).map(|()| layout)
+                target::prepare(&partial.join(DATA), &layout, &mut self.activity.counter(partial, Pass::Prepare))
+                    .map(|()| layout)
             },
         )
     }
 
     /// A complete copy with its stamp. One whose manifest cannot be read is foreign, so that nothing trusts it.
     fn describe(&self, name: String, own_id: &str) -> (VolumeCopy, u64) {
-        let dir = self.0.join(&name);
+        let dir = self.path.join(&name);
         let (generation, revision, role) = match read_stored(&dir) {
             Ok(None) => (0, 0, CopyRole::Active),
             Ok(Some(it)) if it.directory != own_id && it.role() == CopyRole::Active => {
@@ -300,7 +324,9 @@ impl VolumeDir {
             Ok(Some(it)) => (it.generation, it.revision, it.role()),
             Err(_) => (0, 0, CopyRole::Foreign),
         };
-        let stamp = xxh3_64(format!("{generation} {revision} {}", read_marker(&dir).unwrap_or_default()).as_bytes());
+        let size = self.sizes.of(&dir.join(DATA));
+        let stamp =
+            xxh3_64(format!("{generation} {revision} {size} {}", read_marker(&dir).unwrap_or_default()).as_bytes());
         (VolumeCopy { name, generation, role: role.into(), is_directory: is_directory(&dir) }, stamp)
     }
 }
@@ -338,13 +364,15 @@ fn write_checkpoint(partial: &Path, checkpoint: &Checkpoint) -> io::Result<()> {
 
 impl Volumes for VolumeDir {
     fn copies(&self) -> io::Result<Vec<(VolumeCopy, u64)>> {
-        optional(fs::read_dir(&self.0))?;
-        let own_id = fs::read_to_string(self.0.join(DIRECTORY_ID)).unwrap_or_default();
+        optional(fs::read_dir(&self.path))?;
+        let own_id = fs::read_to_string(self.path.join(DIRECTORY_ID)).unwrap_or_default();
         let complete = self
             .names()
             .into_iter()
-            .filter(|name| [DISK, RAW_DISK, DATA].iter().any(|it| self.0.join(name).join(it).exists()));
+            .filter(|name| [DISK, RAW_DISK, DATA].iter().any(|it| self.path.join(name).join(it).exists()));
         let mut copies: Vec<_> = complete.map(|name| self.describe(name, &own_id)).collect();
+        let of_services = copies.iter().filter(|(copy, _)| copy.is_directory);
+        self.sizes.refresh(of_services.map(|(copy, _)| self.path.join(&copy.name).join(DATA)).collect());
         for dir in self.with_extension(PARTIAL) {
             let name = dir.file_stem().and_then(|name| name.to_str()).filter(|name| plain(name).is_ok());
             let (generation, role) = (read_checkpoint(&dir).generation, CopyRole::Partial.into());
@@ -357,8 +385,12 @@ impl Volumes for VolumeDir {
     fn manifest(&self, name: &str) -> io::Result<Option<Manifest>> {
         let dir = self.dir(name)?;
         // The volume itself may have been renamed by a process that died before its sync.
-        let there = optional(fs::metadata(&dir))?.map(|_| sync_dir(&self.0)).transpose()?;
-        there.map(|()| read_manifest(&dir)).transpose()
+        let there = optional(fs::metadata(&dir))?.map(|_| sync_dir(&self.path)).transpose()?;
+        let Some(mut manifest) = there.map(|()| read_manifest(&dir)).transpose()? else { return Ok(None) };
+        if is_directory(&dir) {
+            manifest.used_bytes = self.sizes.of(&dir.join(DATA));
+        }
+        Ok(Some(manifest))
     }
 
     fn update(&self, name: &str, change: &mut dyn FnMut(&mut Manifest) -> bool) -> io::Result<Manifest> {
@@ -368,7 +400,7 @@ impl Volumes for VolumeDir {
         if change(&mut manifest) {
             store_manifest(&dir, &manifest)?;
             if is_directory(&dir) {
-                self.1.forget(&dir);
+                self.forget_transfer(&dir);
                 return Ok(manifest);
             }
             // The next attempt prunes what is left.
@@ -386,7 +418,7 @@ impl Volumes for VolumeDir {
             // Nothing changes the source of a move, and a listing may take longer than its target waits for one answer.
             let manifest = read_manifest(&dir)?;
             let is_fixed = manifest.role() == CopyRole::Outgoing;
-            let layout = self.1.get(&dir, |_| is_fixed, || source::list(&dir.join(DATA)))?;
+            let layout = self.listings.get(&dir, |_| is_fixed, || self.list(&dir))?;
             let manifest = Some(Manifest { used_bytes: layout.used_bytes(), ..manifest });
             return Ok(VolumeContents { manifest, files: layout.files.to_vec() });
         }
@@ -434,10 +466,10 @@ impl Volumes for VolumeDir {
         if (checkpoint.generation, &checkpoint.index) == (manifest.generation, &index) {
             return Ok(checkpoint.position);
         }
-        self.1.forget(&partial);
+        self.forget_transfer(&partial);
         optional(remove_all(&partial))?;
-        create_parent(&self.0)?;
-        check_space(&self.0, manifest.used_bytes)?;
+        create_parent(&self.path)?;
+        check_space(&self.path, manifest.used_bytes)?;
         fs::create_dir(&partial)?;
         for file in contents.files.iter().filter(|file| !tree::is_stream(&file.name)) {
             File::create(partial.join(data_file(&file.name)?))?.set_len(file.bytes)?;
@@ -447,7 +479,7 @@ impl Volumes for VolumeDir {
     }
 
     fn receive(&self, name: &str, file: &VolumeFile, offset: u64, data: &[u8]) -> io::Result<()> {
-        check_space(&self.0, data.len() as u64)?;
+        check_space(&self.path, data.len() as u64)?;
         let partial = self.partial(name)?;
         if tree::is_stream(&file.name) {
             return target::write(&partial.join(DATA), &*self.received(&partial)?, offset, data);
@@ -466,20 +498,34 @@ impl Volumes for VolumeDir {
             publish(&partial, manifest)?;
             return fs::remove_file(dir.join(CHECKPOINT));
         };
-        target::finish(&partial.join(DATA), &*self.received(&partial)?)?;
+        target::finish(
+            &partial.join(DATA),
+            &*self.received(&partial)?,
+            &mut self.activity.counter(&partial, Pass::Finish),
+        )?;
         fs::write(partial.join(ARRIVED), "")?;
         sync_tree(&partial).inspect_err(|_| drop(remove_all(&partial)))?;
-        self.1.forget(&partial);
+        self.forget_transfer(&partial);
         // The space that it takes would be out of date from the next attempt on.
         publish(&partial, &Manifest { used_bytes: 0, ..manifest.clone() })?;
         [CHECKPOINT, &index].iter().try_for_each(|name| fs::remove_file(dir.join(name)))
+    }
+
+    fn room(&self) -> Option<u64> {
+        let room = room(&self.path).or_else(|_| room(self.path.parent().unwrap_or(&self.path))).ok()?;
+        // A value that changes with every write would keep this worker's renewals from sharing a command.
+        Some(room - room % ROOM_STEP_BYTES)
+    }
+
+    fn files_handled(&self) -> u64 {
+        self.activity.total()
     }
 
     fn remove(&self, copy: &VolumeCopy) -> io::Result<()> {
         let is_partial = copy.role() == CopyRole::Partial;
         let dir = if is_partial { self.partial(&copy.name)? } else { self.dir(&copy.name)? };
         let Some(_lock) = optional(try_lock(&dir))? else { return Ok(()) };
-        self.1.forget(&dir);
+        self.forget_transfer(&dir);
         let generation = match read_stored(&dir) {
             _ if is_partial => read_checkpoint(&dir).generation,
             Err(error) if error.kind() != io::ErrorKind::InvalidData => return Err(error),

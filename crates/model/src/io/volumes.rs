@@ -68,6 +68,16 @@ pub trait Volumes: Send + Sync + 'static {
     /// An I/O error.
     fn commit(&self, name: &str, manifest: &Manifest) -> io::Result<()>;
 
+    /// The size of the largest volume that can be received, in bytes, if that is known. It does not block.
+    fn room(&self) -> Option<u64> {
+        None
+    }
+
+    /// Grows while transfers list or create files, which moves no bytes. Repeated work does not count. It does not block.
+    fn files_handled(&self) -> u64 {
+        0
+    }
+
     /// Removes a copy if it still has this generation.
     ///
     /// # Errors

@@ -69,6 +69,8 @@ pub const HEALING: u32 = 9;
 pub const STEADY_TIME: u32 = 9;
 /// The first format in which a `disconnect` hold ends with the attempt's timeout, or when its worker is declared dead.
 pub const ENDING_HOLDS: u32 = 9;
+/// The first format in which a move checks the free space of its target, and work on files counts as its progress.
+pub const SIZED_VOLUMES: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

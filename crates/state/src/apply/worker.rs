@@ -159,6 +159,9 @@ fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
     if apply.has(format::SERVICES) {
         vm::note(worker, register);
     }
+    if apply.has(format::SIZED_VOLUMES) {
+        worker.volume_room_bytes = register.volume_room_bytes;
+    }
     if apply.has(format::SCHEDULING) {
         worker.counted.clone_from(&register.counted);
     }

@@ -122,6 +122,7 @@ pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker) -> bool {
         counted,
         is_disk_full,
         is_disk_short,
+        volume_room_bytes,
     }) = &renew.registered
     else {
         return false;
@@ -131,6 +132,8 @@ pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker) -> bool {
         && (features, volumes, counted) == (&worker.features, &worker.volumes, &worker.counted)
         && *is_disk_full == worker.is_disk_full
         && *is_disk_short == worker.is_disk_short
+        // Earlier formats do not store it.
+        && (worker.volume_room_bytes.is_none() || *volume_room_bytes == worker.volume_room_bytes)
         && worker.discard.is_empty()
         && (worker.understands >= task::VOLUMES || volumes.is_empty())
 }

@@ -37,7 +37,7 @@ fn open(root: &File, path: &[u8]) -> io::Result<File> {
 ///
 /// # Errors
 /// `InvalidData` if another try would fail, too.
-pub(crate) fn list(root: &Path) -> io::Result<Layout> {
+pub(crate) fn list(root: &Path, on_file: &mut dyn FnMut()) -> io::Result<Layout> {
     let mut lister = Lister { root: File::open(root)?, linked: BTreeMap::new(), buffer: vec![0; ATTRIBUTE_BYTES_MAX] };
     let (mut tree, mut bytes, mut directories) = (Tree::default(), 0, vec![Bytes::new()]);
     let lasting = |error: io::Error| match error.kind() {
@@ -59,6 +59,7 @@ pub(crate) fn list(root: &Path) -> io::Result<Layout> {
             if bytes > TREE_BYTES_MAX {
                 return Err(too_large());
             }
+            on_file();
             tree.entries.push(entry);
         }
     }

@@ -23,10 +23,11 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 /// Creates the directories, for the node's user alone.
-pub(crate) fn prepare(root: &Path, layout: &Layout) -> io::Result<()> {
+pub(crate) fn prepare(root: &Path, layout: &Layout, on_file: &mut dyn FnMut()) -> io::Result<()> {
     unless_there(DirBuilder::new().mode(0o755).create(root))?;
     for entry in layout.tree.entries.iter().filter(|entry| entry.kind() == Kind::Directory) {
         unless_there(DirBuilder::new().mode(0o700).create(root.join(path_of(&entry.path)))).map_err(at(&entry.path))?;
+        on_file();
     }
     Ok(())
 }
@@ -44,7 +45,7 @@ pub(crate) fn write(root: &Path, layout: &Layout, offset: u64, data: &[u8]) -> i
 }
 
 /// Creates what has no data, and gives everything its size, owner, mode, attributes and time.
-pub(crate) fn finish(root: &Path, layout: &Layout) -> io::Result<()> {
+pub(crate) fn finish(root: &Path, layout: &Layout, on_file: &mut dyn FnMut()) -> io::Result<()> {
     for entry in &layout.tree.entries {
         let path = root.join(path_of(&entry.path));
         unless_there(match entry.kind() {
@@ -57,10 +58,12 @@ pub(crate) fn finish(root: &Path, layout: &Layout) -> io::Result<()> {
             Kind::Fifo => mknodat(CWD, &path, FileType::Fifo, Mode::RUSR, 0).map_err(Into::into),
         })
         .map_err(at(&entry.path))?;
+        on_file();
     }
     // A directory comes after what it contains, which its mode might put out of reach.
     for entry in layout.tree.entries.iter().rev().filter(|entry| entry.kind() != Kind::HardLink) {
         describe(&root.join(path_of(&entry.path)), entry).map_err(at(&entry.path))?;
+        on_file();
     }
     Ok(())
 }

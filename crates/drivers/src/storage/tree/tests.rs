@@ -40,16 +40,16 @@ fn copy(layout: &Layout, read: impl Fn(u64, usize) -> bytes::Bytes, mut write: i
 
 fn receive(root: &Path, layout: &Layout, read: impl Fn(u64, usize) -> bytes::Bytes) {
     let layout = Layout::decode(layout.index.clone()).unwrap();
-    target::prepare(root, &layout).unwrap();
+    target::prepare(root, &layout, &mut || ()).unwrap();
     copy(&layout, read, |offset, data| target::write(root, &layout, offset, data).unwrap());
     // As after a crash.
-    (0..2).for_each(|_| target::finish(root, &layout).unwrap());
+    (0..2).for_each(|_| target::finish(root, &layout, &mut || ()).unwrap());
 }
 
 #[track_caller]
 fn assert_same(one: &Path, other: &Path, has_fractions: bool) {
     let [one, other] = [one, other].map(|root| {
-        let mut layout = source::list(root).unwrap();
+        let mut layout = source::list(root, &mut || ()).unwrap();
         layout.tree.entries.iter_mut().for_each(|entry| entry.modified_ns *= u32::from(has_fractions));
         (source::read(root, &layout, 0, 1 << 30).unwrap(), layout.tree)
     });
@@ -58,7 +58,7 @@ fn assert_same(one: &Path, other: &Path, has_fractions: bool) {
 }
 
 fn export(root: &Path, path: &Path) {
-    let layout = source::list(root).unwrap();
+    let layout = source::list(root, &mut || ()).unwrap();
     let mut writer = Writer::new(NewFile::create(path).unwrap(), &layout, "1:2".into()).unwrap();
     let read = |offset, bytes| source::read(root, &layout, offset, bytes).unwrap();
     copy(&layout, read, |offset, data| writer.write(offset, data).unwrap());
@@ -76,7 +76,7 @@ fn a_copy_has_the_owners_modes_links_and_holes_of_its_source() {
     let dir = tempfile::tempdir().unwrap();
     let (from, to) = (dir.path().join("from"), dir.path().join("to"));
     sample(&from);
-    let layout = source::list(&from).unwrap();
+    let layout = source::list(&from, &mut || ()).unwrap();
     receive(&to, &layout, |offset, bytes| source::read(&from, &layout, offset, bytes).unwrap());
     assert_same(&from, &to, true);
     assert_eq!(fs::metadata(to.join("data/z-hard")).unwrap().nlink(), 2);
@@ -91,7 +91,7 @@ fn no_file_is_read_through_a_link_that_has_replaced_its_directory() {
         fs::write(dir.path().join(name).join("file"), text).unwrap();
     }
     let root = dir.path().join("volume");
-    let layout = source::list(&root).unwrap();
+    let layout = source::list(&root, &mut || ()).unwrap();
     fs::remove_dir_all(root.join("data/d")).unwrap();
     symlink(dir.path().join("outside"), root.join("data/d")).unwrap();
     assert!(source::read(&root, &layout, 0, 100).is_err());

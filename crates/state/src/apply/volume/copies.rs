@@ -198,7 +198,12 @@ pub(crate) fn report(
         {
             volume.generation = manifest.generation;
             volume.is_made = true;
-            volume.manifest = Some(manifest.clone());
+            let mut manifest = manifest.clone();
+            // A worker that has just started, or has just received the volume, has not measured it yet.
+            if apply.has(format::SIZED_VOLUMES) && manifest.used_bytes == 0 {
+                manifest.used_bytes = volume.manifest.as_ref().map_or(0, |known| known.used_bytes);
+            }
+            volume.manifest = Some(manifest);
         }
         if one.token > 0 {
             orders::on_report(apply, &mut volume, worker, one)?;

@@ -208,6 +208,14 @@ pub(super) fn on_report(
     from: u64,
     report: &VolumeReport,
 ) -> Result<(), Fault> {
+    if report.is_busy
+        && apply.has(format::SIZED_VOLUMES)
+        && let Some(order) = volume.orders.first_mut()
+        && order.token == report.token
+        && [volume.home, order.to].contains(&from)
+    {
+        order.progress_ms = apply.head.cluster_time_ms;
+    }
     let executor = match volume.orders.first() {
         Some(order) if volume.is_outgoing() => order.to,
         _ => volume.home,

@@ -62,7 +62,7 @@ pub(super) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
     }
     let level = level(volume).max(if at.has_moves { task::understanding(task.options.as_ref()) } else { 0 });
     let lacks = |worker: &Worker| {
-        let free = worker.capacity.unwrap_or_default().disk_bytes;
+        let free = worker.capacity.unwrap_or_default().disk_bytes.min(worker.volume_room_bytes.unwrap_or(u64::MAX));
         let has_copy = copies.iter().any(|(id, copy)| *id == worker.id && !copy.is_of_move());
         if !worker::is_available(worker, at.now) {
             Some(frozen::volume::TARGET_UNAVAILABLE.to_owned())
@@ -82,7 +82,7 @@ pub(super) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
             Some(frozen::volume::target_lacks_units(name))
         } else if let Some(port) = room::taken_port(worker, &task) {
             Some(frozen::volume::target_port_taken(port))
-        } else if free < used {
+        } else if free < used || worker.volume_room_bytes == Some(0) {
             Some(frozen::volume::target_lacks_space(free >> 20, used >> 20))
         } else {
             has_copy.then(|| frozen::volume::TARGET_HAS_COPY.into())
@@ -126,6 +126,10 @@ fn reserve_for_others(rows: &impl Read, volume: &Volume, workers: &mut [Worker])
     let is_of_service = volume.place.is_some();
     for other in all(rows)?.into_iter().filter(|other| !other.is_deleted && other.name != volume.name) {
         let home = destination(&other).unwrap_or(other.home);
+        let target = workers.iter_mut().find(|worker| Some(worker.id) == destination(&other));
+        if let Some(room) = target.and_then(|worker| worker.volume_room_bytes.as_mut()) {
+            *room = room.saturating_sub(other.manifest.as_ref().map_or(0, |manifest| manifest.used_bytes));
+        }
         let runs = destination(&other).is_none() && other.attempt > 0;
         let is_unreserved = |worker: &&mut Worker| worker.id == home && !other.reserves_on.contains(&home);
         if runs && !is_of_service {
