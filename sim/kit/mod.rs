@@ -35,6 +35,8 @@ mod members;
 mod outages;
 #[cfg(test)]
 mod renewals;
+#[cfg(test)]
+mod space;
 
 use std::collections::BTreeSet;
 use std::pin::pin;

@@ -211,5 +211,10 @@ pub(crate) fn enable_executor() -> v1::EnableExecutor {
 }
 
 pub(crate) fn run_executor(it: &Source<'_, '_>) -> v1::ExecutorRequest {
-    v1::ExecutorRequest { name: Numbers::NAME.into(), version: 1, body: it.below(200).to_string().into() }
+    v1::ExecutorRequest {
+        name: Numbers::NAME.into(),
+        version: 1,
+        body: it.below(200).to_string().into(),
+        must_not_grow: it.one_in(8),
+    }
 }

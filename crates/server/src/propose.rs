@@ -10,7 +10,7 @@ use cairn_model::ids::{Index, LeaseId, NodeId};
 use cairn_model::limits::{CONTROL_PERIOD, TICK};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{self, reply};
-use cairn_model::rules::kind::{Visibility, traits};
+use cairn_model::rules::kind::{Growth, Visibility, traits};
 use cairn_model::time::Monotonic;
 use cairn_raft::handle::ProposeError;
 use cairn_state::command::Checked;
@@ -137,7 +137,9 @@ impl Server {
             if self.raft.has_follower_lagging(permit.holding_lags()) {
                 Box::pin(self.await_followers(&permit, deadline)).await;
             }
-            let growth = self.growth_of(command.kind())?;
+            let restricted = self.restrict_executor(command)?;
+            let command = restricted.as_ref().unwrap_or(command);
+            let growth = if restricted.is_some() { Growth::None } else { self.growth_of(command.kind())? };
             self.check_space(growth)?;
             let screened = self.screen_records(command)?;
             let command = screened.as_ref().unwrap_or(command);
@@ -160,6 +162,9 @@ impl Server {
                 .deadline(deadline, self.raft.propose_holding(command.encoded(), first, Some(Box::new(permit))))
                 .await
             {
+                Ok(Ok((reply, _))) if is_postponed(&reply) && restricted.is_some() => {
+                    self.check_space(traits.growth)?
+                }
                 Ok(Ok((reply, _))) if is_postponed(&reply) && !first && source != Source::FollowerBatch => {
                     sometimes!("there was no room in its entry for a command");
                     sometimes!(source == Source::Follower, "there was no room in its entry for what was passed on");

@@ -3,20 +3,22 @@
 //! Both measures lag behind the commands that were admitted. Near a bound, a command therefore waits until the measure
 //! has caught up, so that parallel commands cannot pass it together.
 
+use std::collections::BTreeMap;
+use std::slice;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
 use bytes::Bytes;
 use cairn_control::controller;
-use cairn_model::limits::READ_BYTES_MAX;
-use cairn_model::proto::etcdserverpb::{TxnRequest, request_op::Request};
-use cairn_model::proto::v1::PutJob;
+use cairn_model::limits::{READ_BYTES_MAX, REQUEST_BYTES_MAX};
+use cairn_model::proto::etcdserverpb::{PutRequest, TxnRequest, request_op::Request};
 use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{Command, ExecutorRequest, PutJob};
 use cairn_model::rules::kind::{Growth, traits};
 use cairn_model::time::Monotonic;
 use cairn_raft::handle::ProposeError;
 use cairn_state::command::Checked;
-use cairn_state::{auth, service};
+use cairn_state::{auth, format, kv, service};
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -25,6 +27,9 @@ use crate::{SHORT_OF_SPACE, Server, code_of, internal, records};
 
 /// The disk space that a byte of a command may take: in the log, and in pages whose sizes are powers of two.
 const AMPLIFICATION: i64 = 4;
+
+/// The largest command of an executor that is tried on a full disk. It takes space in the log even if it is refused.
+const RESTRICTED_BYTES_MAX: usize = 16 * 1024;
 
 /// What the measures do not show yet.
 pub(crate) struct Unmeasured {
@@ -49,25 +54,33 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// The keys whose values a command stores again without carrying them.
-fn copied(kind: &Kind) -> Vec<&Bytes> {
-    fn of_txn(txn: &TxnRequest) -> Vec<&Bytes> {
-        txn.success
-            .iter()
-            .chain(&txn.failure)
-            .flat_map(|operation| match &operation.request {
-                Some(Request::RequestPut(put)) if put.ignore_value => vec![&put.key],
-                Some(Request::RequestTxn(txn)) => of_txn(txn),
-                _ => Vec::new(),
-            })
-            .collect()
+/// Visits the puts of a command in their order, with both branches of each transaction.
+fn each_put(kind: &Kind, visit: &mut dyn FnMut(&PutRequest)) {
+    fn of_txn(txn: &TxnRequest, visit: &mut dyn FnMut(&PutRequest)) {
+        for operation in txn.success.iter().chain(&txn.failure) {
+            match &operation.request {
+                Some(Request::RequestPut(put)) => visit(put),
+                Some(Request::RequestTxn(txn)) => of_txn(txn, visit),
+                _ => {}
+            }
+        }
     }
     match kind {
-        Kind::Put(put) if put.ignore_value => vec![&put.key],
-        Kind::Txn(txn) => of_txn(txn),
-        Kind::Batch(batch) => batch.commands.iter().flat_map(|it| &it.kind).flat_map(copied).collect(),
-        _ => Vec::new(),
+        Kind::Put(put) => visit(put),
+        Kind::Txn(txn) => of_txn(txn, visit),
+        Kind::Batch(batch) => batch.commands.iter().flat_map(|it| &it.kind).for_each(|kind| each_put(kind, visit)),
+        Kind::RecordRuns(it) => {
+            it.records.iter().flat_map(records::commands_of).for_each(|kind| each_put(&kind, visit))
+        }
+        _ => {}
     }
+}
+
+/// How many values a command stores again without carrying them.
+fn copies(kind: &Kind) -> u64 {
+    let mut count = 0;
+    each_put(kind, &mut |put| count += u64::from(put.ignore_value));
+    count
 }
 
 impl Server {
@@ -93,12 +106,14 @@ impl Server {
         if growth == Growth::None && !matches!(command.kind(), Kind::RecordRuns(_)) || self.is_short_of_space() {
             return Some(InFlight(keys, 0));
         }
-        let bytes = command.encoded().len() as u64 + self.copied_bytes(command.kind());
+        let bytes = command.encoded().len() as u64 + self.copied_bytes(slice::from_ref(command.kind()));
         let own = InFlight(keys, if growth == Growth::Keys { bytes } else { 0 });
         let others = keys.fetch_add(own.1, Relaxed);
         // A command that cannot fit is refused, and need not wait.
         let left = self.bounds.keys_quota.saturating_sub(self.reader.keys_bytes());
-        if own.1 > 0 && others > 0 && (command.encoded().len() as u64..others + own.1).contains(&left) {
+        // Each copy may be of a value that is still in flight.
+        let worst = || own.1 + others + others.min(REQUEST_BYTES_MAX as u64) * copies(command.kind());
+        if own.1 > 0 && others > 0 && (own.1..worst()).contains(&left) {
             return None;
         }
         headroom
@@ -107,15 +122,42 @@ impl Server {
             .map(|_| own)
     }
 
-    /// Apply refuses a command that would copy more than it may read.
-    fn copied_bytes(&self, kind: &Kind) -> u64 {
-        let bytes_of = |key| {
-            self.reader.shared_view().map_or(0, |view| cairn_state::kv::Store::of(&view.0, &view.1).bytes_of(key))
-        };
-        copied(kind)
-            .into_iter()
-            .try_fold(0, |sum, key| (sum < READ_BYTES_MAX).then(|| sum + bytes_of(key)))
-            .unwrap_or(READ_BYTES_MAX)
+    /// The bytes that the puts with `ignore_value` in these consecutive commands store again.
+    fn copied_bytes(&self, kinds: &[Kind]) -> u64 {
+        if kinds.iter().all(|kind| copies(kind) == 0) {
+            return 0;
+        }
+        let Ok(view) = self.reader.shared_view() else { return 0 };
+        let store = kv::Store::of(&view.0, &view.1);
+        // A put may copy what an earlier put of the same batch has written.
+        let mut written: BTreeMap<Bytes, u64> = BTreeMap::new();
+        let mut sum = 0;
+        for kind in kinds {
+            each_put(kind, &mut |put| {
+                let largest = written.entry(put.key.clone()).or_default();
+                *largest = (*largest).max(put.value.len() as u64);
+                if put.ignore_value && sum < READ_BYTES_MAX {
+                    sum += store.bytes_of(&put.key).max(*largest);
+                }
+            });
+        }
+        // Apply refuses to copy more than it may read.
+        sum.min(READ_BYTES_MAX)
+    }
+
+    /// While disk space is low, returns an executor's command with the condition that it adds no bytes. Only apply can
+    /// tell whether it deletes.
+    pub(crate) fn restrict_executor(&self, command: &Checked) -> Result<Option<Checked>, Status> {
+        let Kind::RunExecutor(request) = command.kind() else { return Ok(None) };
+        if !self.is_short_of_space()
+            || request.body.len() > RESTRICTED_BYTES_MAX
+            || self.reader.shared_view().map_err(internal)?.0.format < format::SHRINKING_EXECUTORS
+        {
+            return Ok(None);
+        }
+        let kind = Some(Kind::RunExecutor(ExecutorRequest { must_not_grow: true, ..request.clone() }));
+        let restricted = Checked::new(Command { kind, ..command.command().clone() });
+        restricted.map(Some).map_err(|reject| Status::invalid_argument(reject.to_string()))
     }
 
     /// Refuses a command that grows the state while disk space is low. Sessions are exempt, because an operator needs
@@ -162,25 +204,24 @@ impl Server {
     /// Whether the command takes the keys beyond their quota while no alarm is raised.
     fn is_above_quota(&self, command: &Checked) -> Result<bool, Status> {
         let adds = |kind: &Kind| traits(kind).growth == Growth::Keys;
-        let fits = |bytes: usize| self.reader.keys_bytes() + bytes as u64 <= self.bounds.keys_quota;
+        let fits = |bytes: u64| self.reader.keys_bytes() + bytes <= self.bounds.keys_quota;
         let (kind, bytes) = (command.kind(), command.encoded().len());
-        if !adds(kind) && !matches!(kind, Kind::RecordRuns(_)) || fits(bytes) {
+        if !adds(kind) && !matches!(kind, Kind::RecordRuns(_))
+            || fits(bytes as u64 + self.copied_bytes(slice::from_ref(kind)))
+        {
             return Ok(false);
         }
         let (head, rows) = self.reader.view().map_err(internal)?;
         // Commands that their user has no permission for take no space.
         let takes = |kind: &Kind| adds(kind) && auth::check_command(rows.auth(), command.command(), kind).is_ok();
-        let taken = match kind {
-            Kind::Batch(batch) => {
-                let taking = batch.commands.iter().filter(|command| command.kind.as_ref().is_some_and(takes));
-                taking.map(Message::encoded_len).sum()
-            }
-            Kind::RecordRuns(request) => {
-                request.records.iter().flat_map(records::commands_of).filter(takes).map(|kind| kind.encoded_len()).sum()
-            }
-            kind if takes(kind) => bytes,
-            _ => 0,
+        let mut parts: Vec<Kind> = match kind {
+            Kind::Batch(batch) => batch.commands.iter().filter_map(|command| command.kind.clone()).collect(),
+            Kind::RecordRuns(request) => request.records.iter().flat_map(records::commands_of).collect(),
+            kind => vec![kind.clone()],
         };
-        Ok(head.alarms_no_space == 0 && taken > 0 && !fits(taken))
+        parts.retain(takes);
+        let has_parts = matches!(kind, Kind::Batch(_) | Kind::RecordRuns(_));
+        let carried = if has_parts { parts.iter().map(Kind::encoded_len).sum() } else { bytes };
+        Ok(head.alarms_no_space == 0 && !parts.is_empty() && !fits(carried as u64 + self.copied_bytes(&parts)))
     }
 }

@@ -71,6 +71,8 @@ pub const STEADY_TIME: u32 = 9;
 pub const ENDING_HOLDS: u32 = 9;
 /// The first format in which a move checks the free space of its target, and work on files counts as its progress.
 pub const SIZED_VOLUMES: u32 = 9;
+/// The first format in which a full disk refuses only those commands of executors that add bytes.
+pub const SHRINKING_EXECUTORS: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

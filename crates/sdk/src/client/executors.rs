@@ -81,8 +81,12 @@ impl<E: CommandExecutor> ExecutorClient<E> {
         let body = serde_json::to_vec(&request).and_then(|body| serde_json::from_slice::<T>(&body).map(|_| body));
         let invalid =
             |error| ClientError::Invalid(format!("executor {}: JSON cannot carry the request: {error}", E::NAME));
-        let request =
-            ExecutorRequest { name: E::NAME.into(), version: E::VERSION, body: body.map_err(invalid)?.into() };
+        let request = ExecutorRequest {
+            name: E::NAME.into(),
+            version: E::VERSION,
+            body: body.map_err(invalid)?.into(),
+            must_not_grow: false,
+        };
         executor::check(&request).map_err(|reject| ClientError::Invalid(reject.to_string()))?;
         Ok(request)
     }

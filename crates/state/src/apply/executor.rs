@@ -10,11 +10,12 @@
 //! Sessions cache replies, which thereby become rows. A reject of a command therefore contains no text from a library or
 //! a panic, which may differ between builds. That text goes to the member's log.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::{Fault, KvReject, Reject};
 use cairn_model::executor::rows::{Context, Rows};
 use cairn_model::executor::{check, refusal};
 use cairn_model::limits::{EXECUTOR_BYTES_MAX, EXECUTOR_WORK_BYTES_MAX, EXECUTORS_MAX};
 use cairn_model::proto::v1::{EnableExecutor, ExecutorReply, ExecutorRequest, ExecutorRow, Head};
+use cairn_model::rules::format;
 use cairn_model::rules::kv::NoAnswer;
 
 use crate::apply::Apply;
@@ -51,6 +52,7 @@ pub(crate) fn run(apply: &mut Apply<'_>, request: &ExecutorRequest, user: &str) 
     check(request)?;
     apply.auth.rights(user)?.write(&path(&request.name), b"")?;
     let (executor, row) = apply.executors.resolve(&apply.head, request)?;
+    let bytes_before = row.bytes;
     let work_max = apply.budget.left()?.min(EXECUTOR_WORK_BYTES_MAX);
     let now = calendar::now(&apply.head).unwrap_or_default();
     let mut rows = Rows::new(&apply.rows, row, Context { now, user, work_max });
@@ -67,6 +69,10 @@ pub(crate) fn run(apply: &mut Apply<'_>, request: &ExecutorRequest, user: &str) 
     if changes.totals.bytes > EXECUTOR_BYTES_MAX {
         let why = frozen::store::executor_too_large(changes.totals.bytes, EXECUTOR_BYTES_MAX);
         return Err(refusal(&request.name, why).into());
+    }
+    // No session caches this reply, so the caller's retry succeeds once there is space.
+    if request.must_not_grow && apply.has(format::SHRINKING_EXECUTORS) && changes.totals.bytes > bytes_before {
+        return Err(KvReject::EntryFull.into());
     }
     for (key, value) in &changes.writes {
         EXECUTOR_ROWS.at(EXECUTOR_ROWS.decode_key(key)?).set(&mut apply.rows, value.as_deref())?;

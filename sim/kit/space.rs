@@ -1,0 +1,84 @@
+//! Commands whose size does not show how much they store.
+
+use cairn_model::proto::etcdserverpb::PutRequest;
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{Command, CommandBatch};
+use cairn_state::executor::{Abort, CommandExecutor, Rows};
+
+use super::simulate_with;
+
+#[test]
+fn a_batch_that_copies_values_stays_within_the_quota() {
+    const QUOTA: u64 = 100_000;
+    for is_in_batch in [false, true] {
+        simulate_with(
+            0..1,
+            |node| node.keys_quota(QUOTA),
+            move |sim| {
+                sim.run(move |client| async move {
+                    let first =
+                        PutRequest { key: "key".into(), value: vec![0; 10_000].into(), ..PutRequest::default() };
+                    let mut puts =
+                        vec![PutRequest { key: "key".into(), ignore_value: true, ..PutRequest::default() }; 30];
+                    if is_in_batch {
+                        puts.insert(0, first);
+                    } else {
+                        client.execute(Kind::Put(first)).await.unwrap();
+                    }
+                    let commands =
+                        puts.into_iter().map(|put| Command { kind: Some(Kind::Put(put)), ..Command::default() });
+                    client.execute(Kind::Batch(CommandBatch { commands: commands.collect() })).await.unwrap();
+                    let status = client.status().await.unwrap();
+                    assert!(status.keys_bytes <= QUOTA && status.alarms_no_space == 1, "{} bytes", status.keys_bytes);
+                })
+            },
+        );
+    }
+}
+
+/// Stores its one row, or deletes it.
+struct Note;
+
+impl CommandExecutor for Note {
+    const NAME: &'static str = "note";
+    const VERSION: u32 = 1;
+    type Command = Option<u64>;
+    type Reply = ();
+    type Query = ();
+    type Answer = Option<u64>;
+    type Error = ();
+
+    fn apply(&self, rows: &mut Rows<'_>, value: Option<u64>) -> Result<(), Abort<()>> {
+        match value {
+            Some(value) => Ok(rows.put("row", &value)?),
+            None => Ok(rows.delete("row").map(drop)?),
+        }
+    }
+
+    fn query(&self, rows: &Rows<'_>, (): ()) -> Result<Option<u64>, Abort<()>> {
+        Ok(rows.get("row")?)
+    }
+}
+
+#[test]
+fn a_full_disk_lets_an_executor_delete_and_not_add() {
+    simulate_with(
+        0..2,
+        |node| node.executor(Note),
+        |sim| {
+            sim.clone().run(|client| async move {
+                let note = client.executor::<Note>();
+                note.propose(Some(1)).await.unwrap();
+                sim.0.members.iter().for_each(|member| member.disk.set_free(8 << 20));
+                sim.wait(3).await;
+                note.propose(None).await.unwrap();
+                let refusal = format!("{:?}", note.propose(Some(2)).await);
+                assert!(refusal.contains("too little space is left"), "{refusal}");
+                assert_eq!(note.query(()).await, Ok(None));
+                sim.0.members.iter().for_each(|member| member.disk.set_capacity(u64::MAX));
+                sim.wait(3).await;
+                note.propose(Some(3)).await.unwrap();
+            })
+        },
+    );
+}
