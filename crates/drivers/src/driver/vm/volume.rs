@@ -11,6 +11,7 @@ use nix::unistd::User;
 
 use super::Settings;
 use crate::driver::Attempt;
+use crate::storage::blobs::verify;
 use crate::storage::raw::RAW_DISK;
 use crate::storage::removal::remove_all;
 use crate::storage::volumes::{DISK, NEW, is_blob, publish, read_manifest, store_manifest};
@@ -59,6 +60,9 @@ pub(in crate::driver) fn open<F: DiskFormat>(
 
 fn create(vm: &Settings, format: &impl DiskFormat) -> Result<(), String> {
     let (new, failed) = (vm.volume_dir().with_extension(NEW), at("create the volume"));
+    if let Some(hash) = vm.imported_disk.as_ref().or(vm.image.as_ref()) {
+        verify(&vm.files.join(hash)).map_err(at("read the image"))?;
+    }
     let _ = remove_all(&new);
     // The node removes a new directory that is not locked.
     let lock = fs::create_dir(&new).and_then(|()| File::open(&new)).map_err(&failed)?;
@@ -74,6 +78,7 @@ fn link_boot_files(vm: &Settings) -> Result<(), String> {
     let linked = [&vm.kernel, &vm.initrd].into_iter().flatten().map(String::as_str).collect::<Vec<_>>();
     for hash in linked.iter().filter(|hash| !dir.join(hash).exists()) {
         let (from, to) = (vm.files.join(hash), dir.join(hash));
+        verify(&from).map_err(at("find the kernel"))?;
         let new = to.with_extension(NEW);
         let copy =
             |_| fs::copy(&from, &new).and_then(|_| File::open(&new)?.sync_all()).and_then(|()| fs::rename(&new, &to));
