@@ -113,6 +113,7 @@ pub(crate) fn register(it: &Source<'_, '_>) -> RegisterWorker {
         is_disk_full: it.one_in(12),
         is_disk_short: it.one_in(12),
         volume_room_bytes: it.pick(&[None, Some(0), Some(1 << 40), Some(1 << 40)]),
+        clock_ahead_ms: it.rarely(12, || i64::MIN),
     }
 }
 

@@ -20,8 +20,8 @@ use cairn_model::error::Fault;
 use cairn_model::ids::{Address, Index, NodeId, TaskId, Token};
 use cairn_model::io::{Channel, Io, bearer, presenting};
 use cairn_model::limits::{
-    MEMBERS_MAX, MESSAGE_BYTES_MAX, RECONNECT_PAUSE_MIN, REQUEST_TIMEOUT, TASKS_LIVE_MAX, WATCH_PATIENCE, WATCH_PERIOD,
-    WATCH_PERIOD_MAX, WORKER_ATTEMPT,
+    CLOCK_SKEW_MAX, MEMBERS_MAX, MESSAGE_BYTES_MAX, RECONNECT_PAUSE_MIN, REQUEST_TIMEOUT, TASKS_LIVE_MAX,
+    WATCH_PATIENCE, WATCH_PERIOD, WATCH_PERIOD_MAX, WORKER_ATTEMPT,
 };
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::work_client::WorkClient;
@@ -84,6 +84,7 @@ struct Known {
     renewal: Option<RenewWorker>,
     /// The last poll whose renewal was committed.
     renewed: u64,
+    clock_ahead_ms: i64,
     removed: bool,
     /// The last server that answered refused the worker's credential.
     is_refused: bool,
@@ -116,6 +117,7 @@ impl Remote {
             takes_renewals: false,
             renewal: None,
             renewed: 0,
+            clock_ahead_ms: 0,
             removed: false,
             is_refused: false,
         };
@@ -325,7 +327,10 @@ impl Remote {
                 }
                 Some(watch_reply::Kind::End(end)) => {
                     whole = true;
-                    question.is_answered |= end.answered >= question.number;
+                    if !question.is_answered && end.answered >= question.number {
+                        question.is_answered = true;
+                        self.check_clock(end.wall_ms, clock.now().since(question.sent));
+                    }
                     period = Duration::from_millis(end.period_ms.into()).clamp(WATCH_PERIOD, WATCH_PERIOD_MAX);
                     if let Err(status) = self.take(end, &tasks, server) {
                         break status;
@@ -339,6 +344,22 @@ impl Remote {
         };
         sometimes!(!whole, "a worker's stream was cut in the middle of a look");
         why
+    }
+
+    /// Compares the wall clock with the cluster's time, from an answer that is at most `age` old.
+    fn check_clock(&self, cluster_ms: u64, age: Duration) {
+        if cluster_ms == 0 || age > CLOCK_SKEW_MAX / 2 {
+            return;
+        }
+        let is_large = |ms: u64| u128::from(ms) > CLOCK_SKEW_MAX.as_millis();
+        let ahead_ms = self.io.clock.wall().0.wrapping_sub(cluster_ms).cast_signed();
+        let known = &mut self.lock().clock_ahead_ms;
+        if !is_large(ahead_ms.unsigned_abs()) {
+            *known = 0;
+        } else if is_large(ahead_ms.abs_diff(*known)) {
+            // Each new value costs a command of its own, so a small change keeps the old one.
+            *known = ahead_ms;
+        }
     }
 
     /// Validates and installs a complete view.
@@ -461,6 +482,10 @@ impl Desired for Remote {
             self.wait(|known| (known.answered >= number && here(known)).then_some(())).await;
             Ok(())
         })
+    }
+
+    fn clock_ahead_ms(&self) -> i64 {
+        self.lock().clock_ahead_ms
     }
 
     fn renew_and_confirm(&self, renewal: RenewWorker) -> BoxFuture<'_, bool> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use cairn_control::controller::clocks::{Readings, Timekeeper};
 use cairn_model::consensus::Status;
+use cairn_model::limits::CLOCK_SKEW_MAX;
 use cairn_model::proto::v1::{ClockSkew, Command};
 use cairn_model::time::{ClusterTime, WallTime};
 use cairn_state::calendar;
@@ -17,8 +18,6 @@ use crate::Server;
 
 /// Two clocks that are this close confirm each other.
 const AGREEMENT: Duration = Duration::from_secs(1);
-/// A clock that is further from the cluster's time is listed as a problem. Late messages must not cause that.
-const SKEW_MAX: Duration = Duration::from_secs(5);
 
 impl Server {
     pub(crate) fn keep_calendar(self: &Arc<Self>) {
@@ -60,7 +59,7 @@ impl Server {
         };
         let others = status.active.iter().filter_map(|id| Some((*id, self.raft.wall_of(*id)?)));
         let clocks = others.chain([(status.id, self.io.clock.wall())]);
-        let wrong = clocks.filter(|(_, wall)| u128::from(wall.0.abs_diff(right.0)) > SKEW_MAX.as_millis());
+        let wrong = clocks.filter(|(_, wall)| u128::from(wall.0.abs_diff(right.0)) > CLOCK_SKEW_MAX.as_millis());
         wrong
             .map(|(id, wall)| ClockSkew { member: id.0, ahead_ms: wall.0.cast_signed() - right.0.cast_signed() })
             .collect()

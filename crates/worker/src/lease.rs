@@ -157,6 +157,7 @@ impl Shared {
             is_disk_full,
             is_disk_short,
             volume_room_bytes,
+            clock_ahead_ms: self.desired.clock_ahead_ms(),
         }
     }
 

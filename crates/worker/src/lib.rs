@@ -159,6 +159,13 @@ pub trait Desired: Send + Sync + 'static {
         Box::pin(std::future::ready(false))
     }
 
+    /// How far this machine's wall clock is ahead of the cluster's time; 0 if it is about right. The leader checks the
+    /// clocks of servers itself.
+    #[doc(hidden)]
+    fn clock_ahead_ms(&self) -> i64 {
+        0
+    }
+
     /// The servers from which this worker can fetch missing blobs.
     fn servers(&self) -> Vec<Address> {
         Vec::new()

@@ -1,10 +1,10 @@
-//! Workers that are offline or full, and drains that are stuck. There may be thousands of workers, so their rows
+//! Workers that are offline, are full or have a wrong clock, and drains that are stuck. There may be thousands of workers, so their rows
 //! decide, and none is called.
 
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::WORKER_LEASE;
-use cairn_model::problems::{Kind, Problem, RUNBOOKS, Scope, Subject};
+use cairn_model::problems::{Kind, Problem, RUNBOOKS, Scope, Subject, describe_skew};
 use cairn_model::proto::v1::{Head, Member, MemberRole, Task, Worker, WorkerStatus};
 use cairn_model::rules::scheduling::title;
 use cairn_model::time::ClusterTime;
@@ -41,6 +41,10 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
         findings.problems.push(Problem::new(Kind::WorkerOffline, Subject::Worker, id, text));
     }
     for worker in worker::of_members(rows)?.into_iter().filter(|it| it.status() != WorkerStatus::Offline) {
+        if worker.clock_ahead_ms != 0 {
+            let text = describe_skew(&format!("worker {}", title(&worker)), worker.clock_ahead_ms);
+            findings.problems.push(Problem::new(Kind::ClockSkew, Subject::Worker, worker.id, text));
+        }
         if worker.is_disk_full || worker.is_disk_short {
             let state = match worker.is_disk_full {
                 true => "has a full disk, and gets no new tasks",

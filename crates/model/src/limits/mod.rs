@@ -340,6 +340,8 @@ pub const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 pub const WORKER_LEASE: Duration = Duration::from_secs(10);
 /// Extra cluster time before the leader expires a worker's lease. It exceeds the clock drift within one lease.
 pub const WORKER_LEASE_MARGIN: Duration = Duration::from_secs(1);
+/// A wall clock that is further from the cluster's time is listed as a problem. Late messages must not cause that.
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
 /// Clock drift that leases tolerate, in parts per million. Within it, a lease ends on the slowest worker before it
 /// expires on the fastest leader.
 pub const CLOCK_DRIFT_PPM_MAX: u64 = 45_000;

@@ -166,12 +166,8 @@ pub fn warnings(servers: &[&StatusReply]) -> Vec<Problem> {
     for skew in &leader.clock_skews {
         let id = skew.member;
         let member = leader.members.iter().flat_map(|row| &row.member).find(|member| member.id == id);
-        let text = format!(
-            "The clock of member {id} at {} is {:#} {} the cluster's time. Check that machine's time synchronisation.",
-            member.map_or("", |member| &member.address),
-            jiff::SignedDuration::from_secs((skew.ahead_ms / 1_000).abs()),
-            if skew.ahead_ms > 0 { "ahead of" } else { "behind" }
-        );
+        let address = member.map_or("", |member| &member.address);
+        let text = super::describe_skew(&format!("member {id} at {address}"), skew.ahead_ms);
         problems.push(Problem::new(Kind::ClockSkew, Subject::Member, id, text));
     }
     if leader.keys_bytes > leader.keys_quota / 5 * 4 && leader.alarms_no_space == 0 {

@@ -14,6 +14,16 @@ pub const RUNBOOKS: &str = "docs/guides/runbooks.md";
 /// The page on faulty hardware, in the same places.
 pub const RECOVERY: &str = "docs/guides/recovery.md";
 
+/// The text of the problem `clock_skew`.
+#[doc(hidden)]
+pub fn describe_skew(machine: &str, ahead_ms: i64) -> String {
+    let size = jiff::SignedDuration::from_secs((ahead_ms.saturating_abs().saturating_add(500)) / 1_000);
+    let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+    format!(
+        "The clock of {machine} is {size:#} {direction} the cluster's time. Check that machine's time synchronisation."
+    )
+}
+
 /// Defines an enum whose variants have public names.
 macro_rules! named {
     ($(#[$doc:meta])* $name:ident { $($variant:ident = $text:literal,)* }) => {

@@ -208,7 +208,8 @@ impl Watching {
 
     /// An earlier look has checked the worker's identity, so this is false for a stream's first request.
     fn can_share(&self, renewal: &RenewWorker) -> bool {
-        self.end.takes_renewals && self.row.as_ref().is_some_and(|row| worker::is_plain_renewal(row, renewal))
+        let (Some(row), Ok(view)) = (&self.row, self.server.reader.shared_view()) else { return false };
+        self.end.takes_renewals && worker::is_plain_renewal(row, renewal, view.0.format)
     }
 
     /// Commits the renewal of request `number`, which also serves as its read barrier.
@@ -298,6 +299,7 @@ impl Watching {
             period_ms: period(head.workers_live).as_millis() as u32,
             takes_renewals: head.format >= SHARED_RENEWALS,
             renewed: self.end.renewed,
+            wall_ms: self.server.agreed_wall().0,
         };
         let elsewhere =
             (&end.epoch, &end.address, &end.servers) != (&self.end.epoch, &self.end.address, &self.end.servers);

@@ -159,6 +159,9 @@ fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
     if apply.has(format::SERVICES) {
         vm::note(worker, register);
     }
+    if apply.has(format::STEADY_TIME) {
+        worker.clock_ahead_ms = register.clock_ahead_ms;
+    }
     if apply.has(format::SIZED_VOLUMES) {
         worker.volume_room_bytes = register.volume_room_bytes;
     }

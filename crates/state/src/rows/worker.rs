@@ -6,6 +6,7 @@ use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::{WORKER_LEASE, WORKER_LEASE_MARGIN};
 use cairn_model::proto::v1::{self, Resources, Task, Worker, WorkerStatus};
+use cairn_model::rules::format::{SIZED_VOLUMES, STEADY_TIME};
 use cairn_model::rules::scheduling::title;
 pub use cairn_model::rules::worker::check_features;
 use cairn_model::table::Read;
@@ -111,7 +112,7 @@ pub fn fits(wanted: &Resources, remaining: &Resources) -> bool {
 
 /// Whether a renewal can go into `RenewWorkers`: it would store nothing but its time and number, and its reply would
 /// name no volume to discard.
-pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker) -> bool {
+pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker, format: u32) -> bool {
     let Some(v1::RegisterWorker {
         worker: _,
         capacity,
@@ -123,6 +124,7 @@ pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker) -> bool {
         is_disk_full,
         is_disk_short,
         volume_room_bytes,
+        clock_ahead_ms,
     }) = &renew.registered
     else {
         return false;
@@ -132,8 +134,8 @@ pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker) -> bool {
         && (features, volumes, counted) == (&worker.features, &worker.volumes, &worker.counted)
         && *is_disk_full == worker.is_disk_full
         && *is_disk_short == worker.is_disk_short
-        // Earlier formats do not store it.
-        && (worker.volume_room_bytes.is_none() || *volume_room_bytes == worker.volume_room_bytes)
+        && (format < STEADY_TIME || *clock_ahead_ms == worker.clock_ahead_ms)
+        && (format < SIZED_VOLUMES || *volume_room_bytes == worker.volume_room_bytes)
         && worker.discard.is_empty()
         && (worker.understands >= task::VOLUMES || volumes.is_empty())
 }
