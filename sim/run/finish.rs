@@ -251,6 +251,10 @@ impl Run {
         self.judge(|evidence, violations| {
             // A host that is waiting to join, or was removed, may have an empty disk.
             for member in self.cluster.servers().iter().filter(|member| member.id().is_some()) {
+                // No leader sends a new state to a removed member.
+                if member.is_removed() && member.is_rotten() {
+                    continue;
+                }
                 for oracle in evidence.oracles.each() {
                     cost::of(oracle.name(), || oracle.on_disk(&member.host, evidence, violations));
                 }
