@@ -34,6 +34,7 @@ use crate::load::protocol::Witness;
 use crate::oracle::executors::Versions;
 use crate::oracle::placement::{GPU, GPUS};
 use crate::oracle::promise::Promised;
+use crate::oracle::timers::ClockSwitches;
 use crate::oracle::watch::Watch;
 use crate::oracle::{answered, fail_stops};
 use crate::plan::Plan;
@@ -94,6 +95,10 @@ impl Cluster {
         }
         let member = |place| Member::new(world.host(), !plan.is_late(place), plan.old >> place & 1 == 1);
         let members: Vec<Arc<Member>> = plan.places().map(member).collect();
+        if plan.has_synced_clocks() {
+            members.iter().for_each(|member| member.host.clock.sync_with(&members[0].host.clock));
+            watch.state().oracles.get_mut::<ClockSwitches>().excuses_nothing = true;
+        }
         let hosts: BTreeMap<HostId, Arc<Host>> =
             members.iter().map(|member| (member.host.id, member.host.clone())).collect();
         let tap = watch.clone();

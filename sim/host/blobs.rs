@@ -8,9 +8,11 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_model::io::{Blobs, Readiness};
+use cairn_model::io::{Blobs, NeededBlobs, Readiness};
 use cairn_model::proto::v1::{File, Guest, Package};
 use cairn_model::time::Monotonic;
+use cairn_model::transfer::hex;
+use ring::digest::{SHA256, digest};
 
 pub(crate) const SLOW: &str = "slow";
 pub(crate) const DAMAGED: &str = "damaged";
@@ -20,7 +22,7 @@ const PREPARATION: Duration = Duration::from_millis(300);
 const PIECE_BYTES: usize = 16;
 
 #[derive(Default)]
-pub(super) struct SimBlobs(Mutex<Inner>);
+pub(crate) struct SimBlobs(Mutex<Inner>);
 
 #[derive(Default)]
 struct Inner {
@@ -29,6 +31,11 @@ struct Inner {
     next_part: u64,
     /// When the preparation of each blob ends.
     prepared: BTreeMap<String, Monotonic>,
+    needed: Option<NeededBlobs>,
+}
+
+pub(crate) fn hash_of(bytes: &[u8]) -> String {
+    hex(digest(&SHA256, bytes).as_ref())
 }
 
 impl SimBlobs {
@@ -45,6 +52,28 @@ impl SimBlobs {
 
     pub(super) fn wipe(&self) {
         *self.lock() = Inner::default();
+    }
+
+    /// The disk runs short long after any blob was used, so all goes that the node does not protect.
+    pub(crate) fn evict(&self) {
+        let inner = &mut *self.lock();
+        inner.prepared.clear();
+        match inner.needed.as_ref().map(|list| list()) {
+            Some(Some(needed)) => inner.blobs.retain(|hash, _| needed.contains(hash)),
+            Some(None) => {}
+            None => inner.blobs.clear(),
+        }
+    }
+
+    /// Flips a bit in each blob.
+    pub(crate) fn rot(&self) {
+        for blob in self.lock().blobs.values_mut().filter(|blob| !blob.is_empty()) {
+            *blob = [&[blob[0] ^ 1], &blob[1..]].concat().into();
+        }
+    }
+
+    pub(crate) fn has_intact(&self, hash: &str) -> bool {
+        self.lock().blobs.get(hash).is_some_and(|blob| hash_of(blob) == hash)
     }
 
     pub(super) fn prepare(&self, package: &Package, now: Monotonic) -> Readiness {
@@ -77,6 +106,14 @@ impl SimBlobs {
 impl Blobs for SimBlobs {
     fn has(&self, hash: &str) -> io::Result<bool> {
         Ok(self.lock().blobs.contains_key(hash))
+    }
+
+    fn discard(&self, hash: &str) {
+        self.lock().blobs.remove(hash);
+    }
+
+    fn protect(&self, needed: NeededBlobs) {
+        self.lock().needed = Some(needed);
     }
 
     /// A simulated VM is made from nothing.

@@ -100,6 +100,11 @@ impl SimClock {
         self.0.wall_ms.fetch_add(millis.cast_unsigned(), Ordering::Relaxed);
     }
 
+    /// Steps the wall time to that of another clock.
+    pub(crate) fn sync_with(&self, other: &Self) {
+        self.step_wall(other.wall().0.cast_signed() - self.wall().0.cast_signed());
+    }
+
     fn ran(&self) -> Duration {
         self.0.pace.lock().unwrap().ran(self.0.time.elapsed() + work::ahead())
     }

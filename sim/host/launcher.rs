@@ -67,7 +67,7 @@ pub struct SimLauncher {
     shims: Mutex<NodeHandle>,
     claim: Mutex<Claim>,
     volumes: Arc<SimVolumes>,
-    blobs: Option<Arc<SimBlobs>>,
+    pub(crate) blobs: Option<Arc<SimBlobs>>,
     pub(super) overlay: Option<Arc<SimOverlay>>,
     /// While the node is slow, decides which launches stall.
     slow: Mutex<Option<RngStream>>,

@@ -198,7 +198,7 @@ pub struct Host {
     rng: Rng,
     node: madsim::task::NodeId,
     shims: madsim::task::NodeId,
-    launcher: Arc<SimLauncher>,
+    pub(crate) launcher: Arc<SimLauncher>,
     network: Arc<SimNetwork>,
     trace: Arc<Trace>,
     executor: Handle,

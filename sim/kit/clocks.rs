@@ -69,7 +69,7 @@ impl Site {
     }
 
     async fn start_nap(&self, id: &str, seconds: u64) {
-        let start = StartRun { input: seconds.to_string().into(), ..StartRun::default() };
+        let start = StartRun { input: seconds.to_string().into() };
         self.client.change_run("nap", id, Change::Start(start)).await.unwrap();
         self.sim.wait(1).await;
     }
@@ -167,7 +167,10 @@ fn one_wrong_clock_of_three_is_named_and_changes_nothing_through_faults() {
         let wrong = site.sim.random(0..3) as usize;
         site.set_clock(wrong, [-40 * DAY_MS, 120_000, 3 * DAY_MS][site.sim.random(0..3) as usize]);
         site.sim.wait(2).await;
-        assert_eq!(site.skewed().await, [(wrong + 1).to_string()]);
+        let address = site.sim.0.members[wrong].address(0);
+        let mut members = site.client.status().await.unwrap().members.into_iter().flat_map(|row| row.member);
+        let id = members.find(|member| member.address == address.as_str()).unwrap().id;
+        assert_eq!(site.skewed().await, [id.to_string()]);
         for _ in 0..4 {
             site.sim.inject_faults(Duration::from_secs(10)).await;
             site.assert_date(0).await;
@@ -188,5 +191,18 @@ fn the_first_entry_after_a_freeze_has_the_right_date() {
         site.sim.wait(25).await;
         site.sim.0.members[0].resume();
         site.assert_date(0).await;
+    });
+}
+
+#[test]
+fn a_worker_with_a_wrong_clock_is_named_until_that_is_corrected() {
+    with_voters(3, 1, |site| async move {
+        let worker = site.sim.start_worker();
+        worker.clock.sync_with(&site.sim.0.members[0].clock);
+        for (step_ms, expected) in [(0, &[][..]), (-90_000, &["4"]), (90_000, &[])] {
+            worker.clock.step_wall(step_ms);
+            site.sim.wait(10).await;
+            assert_eq!(site.skewed().await, expected);
+        }
     });
 }

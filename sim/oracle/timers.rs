@@ -19,7 +19,7 @@ use super::tuples::at_least;
 use super::{Disks, Oracle, Violations};
 use crate::host::clock::SimClock;
 
-/// Holds only in runs whose plan has no faults of clocks.
+/// Holds only in runs whose plan has no faults of clocks, or steps one clock of three that agree.
 pub const NOT_EARLY: &str = "no durable timer ends early";
 /// What docs/reference/limits.md allows for the difference between clocks.
 const SKEW: Duration = Duration::from_secs(2);
@@ -71,6 +71,8 @@ fn jumped_since(since: Duration) -> Duration {
 /// Raft's status says only which members vote and answer. An outage after which the same voters answer excuses nothing.
 #[derive(Default)]
 pub struct ClockSwitches {
+    /// The clocks agree except for a wrong one, which the calendar must never follow.
+    pub(crate) excuses_nothing: bool,
     clocks: BTreeMap<NodeId, SimClock>,
     /// The latest term that had a leader.
     term: Term,
@@ -123,7 +125,7 @@ impl ClockSwitches {
 impl Oracle for ClockSwitches {
     fn on_status(&mut self, _: (NodeId, Incarnation), status: &Status, _: &mut dyn Disks, _: &Violations) {
         // Runs of real processes have no simulated clocks.
-        if self.clocks.is_empty() || status.role != Role::Leader || status.term < self.term {
+        if self.clocks.is_empty() || self.excuses_nothing || status.role != Role::Leader || status.term < self.term {
             return;
         }
         let now = TimeHandle::current().elapsed();

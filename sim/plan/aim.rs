@@ -702,6 +702,24 @@ const AIMS: &[(&str, Aim)] = &[
         let span = millis(rng, 2_000, 20_000);
         plan.faults.extend((0..plan.nodes).map(|node| (at, Fault::Pause { node, span })));
     }),
+    // See `Plan::has_synced_clocks`.
+    ("timers-through-outages-and-a-wrong-clock", |rng, plan| {
+        plan.has_workflows = true;
+        plan.has_objects = true;
+        plan.submitters = 1;
+        plan.tasks = 2;
+        let node = member(rng, plan);
+        let wrong_ms = *rng.pick(&[-40 * 86_400_000, 120_000, 3 * 86_400_000]);
+        let mut at = millis(rng, 6_000, 12_000);
+        // One member boots with a wrong clock, which is corrected before, during or after the last outage.
+        plan.faults.push((at + Duration::from_secs(1), Fault::WallStep { node, millis: wrong_ms }));
+        plan.faults.push((at + millis(rng, 15_000, 70_000), Fault::WallStep { node, millis: -wrong_ms }));
+        for _ in 0..3 {
+            let down = millis(rng, 4_000, 20_000);
+            plan.faults.push((at, Fault::Blackout { cut: cut(rng), down, gone: None, after_joint: None }));
+            at += down + millis(rng, 5_000, 10_000);
+        }
+    }),
     ("a-schedule-through-a-long-outage", |rng, plan| {
         (plan.has_schedule, plan.submitters, plan.tasks) = (true, 1, 2);
         let fault =

@@ -5,6 +5,7 @@ pub mod aim;
 pub mod draw;
 pub mod fault;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -262,6 +263,26 @@ impl Plan {
     /// Whether no clock jumps or drifts.
     pub fn has_true_clocks(&self) -> bool {
         self.clocks_hold() && !self.faults.iter().any(|(_, fault)| fault.class() == Class::Clock)
+    }
+
+    /// Whether the members' wall clocks agree until a fault steps one.
+    pub(crate) fn has_synced_clocks(&self) -> bool {
+        self.aim.as_deref() == Some("timers-through-outages-and-a-wrong-clock")
+    }
+
+    /// Whether no fault may shorten a durable timer: the clocks are true, or two other voters contradict the wrong one.
+    pub(crate) fn timers_hold(&self) -> bool {
+        let mut stepped = BTreeSet::new();
+        let mut keeps_voters = self.nodes.min(self.voters_max) >= 3;
+        for (_, fault) in &self.faults {
+            match fault {
+                Fault::WallStep { node, .. } => drop(stepped.insert(node)),
+                Fault::Speed { .. } => return false,
+                Fault::Transfer { .. } => {}
+                _ => keeps_voters &= !matches!(fault.class(), Class::Membership | Class::Disk),
+            }
+        }
+        self.has_true_clocks() || self.has_synced_clocks() && keeps_voters && stepped.len() == 1
     }
 
     /// Whether all clock drift stays within the bound that leases require.

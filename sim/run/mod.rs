@@ -395,7 +395,7 @@ impl Run {
         violations.extend(self.cluster.world.ledger.violations.all());
         violations.retain(|violation| self.cluster.plan.clocks_hold() || !by_lease(violation));
         violations.retain(|violation| {
-            violation.oracle != crate::oracle::timers::NOT_EARLY || self.cluster.plan.has_true_clocks()
+            violation.oracle != crate::oracle::timers::NOT_EARLY || self.cluster.plan.timers_hold()
         });
         if !violations.is_empty() {
             return Err(Verdict::Safety(violations));

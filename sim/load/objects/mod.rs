@@ -314,7 +314,7 @@ impl Load for Objects {
         let verdict = run.ask(node.spawn(check)).await;
         self.lasting.lock().unwrap().drain(..).for_each(|task| task.abort());
         let mut found = self.ledger.violations.all();
-        found.retain(|it| it.oracle != NOT_EARLY || run.cluster.plan.has_true_clocks());
+        found.retain(|it| it.oracle != NOT_EARLY || run.cluster.plan.timers_hold());
         found.iter().for_each(|it| watch.violations.add(it.oracle, it.what.clone()));
         if found.is_empty() { verdict } else { Err(Verdict::Safety(found)) }
     }

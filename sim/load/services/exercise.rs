@@ -84,7 +84,7 @@ const EXERCISES: [Exercise; 15] = {
 
 pub(super) struct Exercises {
     pub(super) client: Client,
-    cluster: Arc<Cluster>,
+    pub(super) cluster: Arc<Cluster>,
     pub(super) rng: RngStream,
     /// The exercise under way.
     name: String,
@@ -98,7 +98,7 @@ pub(super) fn tokens(answers: &[Answer]) -> BTreeSet<Token> {
     answers.iter().map(|answer| answer.token).collect()
 }
 
-fn newest(reply: &GetJobReply) -> JobSpec {
+pub(super) fn newest(reply: &GetJobReply) -> JobSpec {
     reply.versions.last().and_then(|version| version.spec.clone()).unwrap_or_default()
 }
 
@@ -139,10 +139,10 @@ impl Exercises {
         }
         if self.cluster.plan.has_packages {
             self.name = "packages".into();
-            if self.rng.chance(500) {
-                self.slow_package().await?
-            } else {
-                self.broken_package().await?
+            match self.rng.range(0, 3) {
+                0 => self.slow_package().await?,
+                1 => self.broken_package().await?,
+                _ => self.evicted_package().await?,
             }
             self.bring_up(Duration::ZERO).await?;
         }

@@ -5,16 +5,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_model::io::RngStream;
 use cairn_model::proto::v1::artifact::Kind;
-use cairn_model::proto::v1::{Artifact, EnvVar, File, Image, JobSpec, Package, Wasm};
-use cairn_model::transfer;
+use cairn_model::proto::v1::{Artifact, EnvVar, File, Image, JobSpec, Package, RevertJob, Task, Wasm};
+use cairn_model::rules::task::is_ended;
 use cairn_sdk::client::{Client, ClientError};
 use madsim::time::TimeHandle;
-use ring::digest::{SHA256, digest};
 
-use super::exercise::{Exercises, OPERATION_MAX, failed, tokens};
+use super::exercise::{Exercises, OPERATION_MAX, failed, newest, tokens};
 use super::specs::{GOOD, MANY, ONE, parts, version};
-use crate::host::blobs::{DAMAGED, SLOW, SLOW_PREPARATION};
+use crate::host::blobs::{DAMAGED, SLOW, SLOW_PREPARATION, SimBlobs, hash_of};
 use crate::host::timer::sleep;
+use crate::oracle::jobs::Patience;
 use crate::oracle::served::CONTENT;
 
 const SOUND: &str = "sound";
@@ -23,6 +23,8 @@ const ABSENT: &str = "absent";
 const LOOK: Duration = Duration::from_millis(250);
 /// How long an exclusive service is down in an update, if its successor is prepared.
 const GAP_MAX: Duration = Duration::from_secs(10);
+/// How long servers may take for two scrubs of their blobs, and to copy those that they lack.
+const REPAIR_MAX: Duration = Duration::from_secs(300);
 const _: () = assert!(GAP_MAX.as_secs() < SLOW_PREPARATION.as_secs());
 
 /// Gives a version a package of any kind and quality, and uploads it.
@@ -54,7 +56,7 @@ async fn add_kind(
     let content = format!("{quality} {}", rng.bits());
     let blobs = ["one", "two"].map(|name| {
         let bytes = Bytes::from(format!("{content} {name}"));
-        let hash = transfer::hex(digest(&SHA256, &bytes).as_ref());
+        let hash = hash_of(&bytes);
         (File { hash, bytes: bytes.len() as u64, name: name.into() }, bytes)
     });
     let [one, two] = blobs.clone().map(|(file, _)| file);
@@ -79,6 +81,14 @@ async fn add_kind(
         sent.unwrap_or_else(|| Err(ClientError::Unavailable("the upload does not end".into())))?;
     }
     options.package = Some(package);
+    Ok(())
+}
+
+async fn await_copies(stores: &[&SimBlobs], package: &Package, failure: &str) -> Result<(), String> {
+    let patience = Patience::begin(REPAIR_MAX);
+    while !stores.iter().all(|store| package.files().all(|file| store.has_intact(&file.hash))) {
+        patience.pause(failure).await?;
+    }
     Ok(())
 }
 
@@ -116,6 +126,48 @@ impl Exercises {
                 return Err(format!("an update with slow files does not succeed: {:?}", self.job(name).await?));
             }
             sleep(LOOK).await;
+        }
+    }
+
+    /// The files of the previous version outlast eviction on all hosts and rot on one server, so a revert succeeds.
+    pub(super) async fn evicted_package(&mut self) -> Result<(), String> {
+        let (number, previous) = self.put_packaged(MANY, SOUND).await?;
+        self.await_good(&previous).await?;
+        let package = parts(&mut newest(&self.job(MANY).await?)).2.package.take().unwrap_or_default();
+        let (_, current) = self.put_packaged(MANY, SOUND).await?;
+        self.await_good(&current).await?;
+        // An instance protects its files for as long as it lives.
+        let is_previous =
+            |task: &Task| !is_ended(task) && task.instance.as_ref().is_some_and(|it| it.version == number);
+        let patience = Patience::begin(OPERATION_MAX);
+        while self.job(MANY).await?.instances.iter().any(is_previous) {
+            patience.pause("the instances of the previous version do not end").await?;
+        }
+
+        let cluster = self.cluster.clone();
+        let running = cluster.servers().iter().filter(|member| member.host.is_up() && !member.is_removed());
+        let stores: Vec<&SimBlobs> = running.filter_map(|member| member.host.launcher.blobs.as_deref()).collect();
+        for store in cluster.members.iter().flat_map(|member| &member.host.launcher.blobs) {
+            store.evict();
+        }
+        await_copies(&stores, &package, "a server lacks a blob that a revert needs").await?;
+        if stores.len() > 1 {
+            self.rng.pick(&stores).rot();
+            await_copies(&stores, &package, "a damaged blob is not replaced").await?;
+        }
+        self.client.revert_job(RevertJob { name: MANY.into(), ..RevertJob::default() }).await.map_err(failed)?;
+        self.await_good(&previous).await
+    }
+
+    /// Waits until the newest version is good, and only instances with this label answer.
+    async fn await_good(&self, label: &str) -> Result<(), String> {
+        let patience = Patience::begin(OPERATION_MAX);
+        loop {
+            let job = self.job(MANY).await?.job.unwrap_or_default();
+            if job.good_version == job.version && self.answers(MANY).await?.iter().all(|it| it.label == label) {
+                return Ok(());
+            }
+            patience.pause(&format!("{label} does not become good: {job:?}")).await?;
         }
     }
 
