@@ -116,6 +116,8 @@ tests:
       - { series: 'cairn_problem{job="alarm",instance="n1",kind="alarm",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="states_differ",instance="n1",kind="states_differ",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="disk_short",instance="n1",kind="disk_short",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="disk_damaged",instance="n1",kind="disk_damaged",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="clock_skew",instance="n1",kind="clock_skew",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="quota_near",instance="n1",kind="quota_near",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="executor_waits",instance="n1",kind="executor_waits",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="member_unreachable",instance="n1",kind="member_unreachable",name="x"}', values: 1x30 }
@@ -172,6 +174,16 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: disk_short, name: x }
             exp_annotations: { summary: "Member or worker x is below its floor of free space." }
+      - alertname: CairnDiskDamaged
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: disk_damaged, name: x }
+            exp_annotations: { summary: "Member x has found wrong bytes on its disk." }
+      - alertname: CairnClockSkew
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: clock_skew, name: x }
+            exp_annotations: { summary: "The clock of member or worker x is wrong." }
       - alertname: CairnQuotaNear
         eval_time: 20m
         exp_alerts:

@@ -26,6 +26,10 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "No server has a file that a job or a task needs." }
+      - alert: CairnDiskDamaged
+        expr: max by (job, name) (cairn_problem{kind="disk_damaged"})
+        labels: { severity: critical }
+        annotations: { summary: "Member {{ $labels.name }} has found wrong bytes on its disk." }
       - alert: CairnDiskShort
         expr: max by (job, name) (cairn_problem{kind="disk_short"})
         for: 1m
@@ -51,6 +55,11 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "Member {{ $labels.name }} is behind." }
+      - alert: CairnClockSkew
+        expr: max by (job, name) (cairn_problem{kind="clock_skew"})
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "The clock of member or worker {{ $labels.name }} is wrong." }
       - alert: CairnOverloaded
         expr: max by (job) (cairn_problem{kind="overloaded"})
         for: 5m
