@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use cairn_model::io::Rng;
 
 use super::recovery::exits;
+use super::secured::Secured;
 use super::*;
 
 const KEYS: usize = 30;
@@ -62,7 +63,7 @@ fn twenty_flipped_bits_end_in_right_answers_or_a_named_error() {
     let [_second, mut victim] = ["n2", "n3"].map(|name| start(dir, name, &["--join", &first.address]));
     until("three voters", || voters(&victim.status()) == 3 && victim.status()["joint"] == false);
     fill(&victim);
-    let read = |node: &Running| node.kv(&["get", "k", "--prefix", "-o", "simple"]).stdout;
+    let read = |node: &Running| node.kv(&["list", "--prefix", "k", "-o", "simple"]).stdout;
     let right = read(&first);
     assert!(text(&right).contains(&value(KEYS - 1)));
     let address = victim.address.clone();
@@ -140,4 +141,36 @@ fn a_single_server_is_salvaged_with_its_blobs_and_names_what_may_be_wrong() {
         exits(Some(0), dir, &format!("job trigger report --endpoints {at}"));
         assert!(exits(Some(0), dir, &format!("job logs report --endpoints {at}")).contains("the only copy"));
     }
+}
+
+#[test]
+fn a_salvage_without_its_users_and_workers_can_be_administered_and_repaired() {
+    let mut cluster = Secured::start(&["--log-entries", "10", "--feature", "marks-the-worker"]);
+    let root = cluster.root();
+    let (binary, address) = (env!("CARGO_BIN_EXE_cairn"), &cluster.server.address);
+    cluster.shell(&format!("echo pw | '{binary}' auth user add root --endpoints {address} --token-file token"));
+    for line in ["user add marks-the-users --no-password", "user grant root root", "enable"] {
+        root.does(&format!("auth {line}"));
+    }
+    fs::write(cluster.path("web.toml"), "name = 'web'\nrun = 'always'\ncommand = ['sleep', '60']").unwrap();
+    root.does(&format!("job run --detach {}", cluster.path("web.toml")));
+    until("it runs", || root.does("task list").contains("running"));
+    until("the log is compacted", || {
+        root.does("kv put a b");
+        root.json("cluster status")["first_index"].as_u64() > Some(50)
+    });
+    stop(&mut cluster.server);
+    let dir = cluster.dir.path();
+    exits(Some(0), dir, "stop-tasks --data-dir n1");
+    let mut bytes = fs::read(state_file(&dir.join("n1"))).unwrap();
+    bytes.chunks_mut(4096).filter(|page| text(page).contains("marks-the-")).for_each(|page| page.fill(0));
+    fs::write(state_file(&dir.join("n1")), bytes).unwrap();
+    let said = exits(Some(0), dir, "snapshot salvage --data-dir n1 rest --accept-damage");
+    assert!(said.contains("root has lost its password") && said.contains("\"workers\""), "{said}");
+    exits(Some(0), dir, "snapshot restore rest --data-dir new");
+    cluster.server = Running::member(dir, "new", "127.0.0.1:0", &["--token-file", &cluster.path("token")]);
+    let root = cluster.root();
+    root.does("cluster repair");
+    until("the instance is replaced", || text(&root.runs("task exec web/0 -- echo alive").stdout) == "alive\n");
+    root.does("job stop web");
 }

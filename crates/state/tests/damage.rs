@@ -14,6 +14,7 @@ use cairn_model::time::ClusterTime;
 use cairn_simdisk::SimDisk;
 use cairn_state::machine::State;
 use cairn_state::rescue::rescue;
+use cairn_state::table::{ALL, Read as _, Table};
 use cairn_state::{command, format};
 use prost::Message as _;
 use redb::StorageBackend as _;
@@ -165,6 +166,13 @@ fn a_rescue_from_any_destroyed_page_is_exact_or_says_that_it_is_not() {
         };
         let state = State::open(disk, Index(0)).unwrap();
         assert!(doubts.count > 0 || state.digest() == sample.digest, "page at {at}, damage {how}");
+        let mut versions = 0;
+        let count = &mut |_: &[u8], _: &[u8]| {
+            versions += 1;
+            Ok(std::ops::ControlFlow::Continue(()))
+        };
+        state.reader().view().unwrap().1.scan(Table::Versions, ALL, count).unwrap();
+        assert!(versions > LAST.0 - 15, "the page at {at} has cost more than its own rows: {versions} are left");
         assert!(at > 0 || doubts.count == 0, "the header alone holds no data");
     }
     lost.dedup();

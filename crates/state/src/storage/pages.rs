@@ -22,6 +22,8 @@ pub(super) const HEADER_BYTES: usize = 320;
 pub(super) const COMMIT_BYTES: usize = 128;
 /// The pages in a region. Cairn creates all files with redb's default.
 const REGION_PAGES: u64 = 1 << 20;
+/// No row is large enough for a longer leaf.
+const LEAF_BYTES_MAX: usize = 8 << 20;
 const LEAF: u8 = 1;
 const BRANCH: u8 = 2;
 
@@ -194,6 +196,19 @@ impl<'a> Pages<'a> {
             }
         }
         Ok(links)
+    }
+
+    /// Visits everything in the file that parses as a leaf, including free pages.
+    pub(super) fn stray_leaves(&self, visit: &mut dyn FnMut(&Page) -> io::Result<()>) -> io::Result<()> {
+        for offset in (PAGE_BYTES as u64..self.len).step_by(PAGE_BYTES) {
+            let link = Link { offset, len: PAGE_BYTES as u64, checksum: 0, widths: Widths::default() };
+            let start = self.read(link)?.bytes;
+            let len = Layout::of(&start, link.widths).and_then(|layout| layout.values?.end(&start, layout.count - 1));
+            if let Some(len) = len.filter(|len| *len <= LEAF_BYTES_MAX) {
+                visit(&self.read(Link { len: len as u64, ..link })?)?;
+            }
+        }
+        Ok(())
     }
 
     fn verified(&self, link: Link) -> io::Result<Page> {

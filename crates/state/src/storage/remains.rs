@@ -83,6 +83,11 @@ impl<'a> Remains<'a> {
         Ok(Self { file, tables, has_all_tables })
     }
 
+    /// Visits the rows of all leaves in the file, of any table and any age. It finds those below a destroyed branch.
+    pub(crate) fn strays(&self, mut visit: impl FnMut(&[u8], &[u8]) -> io::Result<()>) -> io::Result<()> {
+        self.file.stray_leaves(&mut |leaf| leaf.rows().try_for_each(|(key, value)| visit(key, value)))
+    }
+
     /// Visits what is left of a table. Suspect rows may come out of order, or twice.
     pub(crate) fn walk(&self, table: &str, visit: Visit<'_>) -> io::Result<()> {
         match self.tables.get(table.as_bytes()) {
