@@ -7,7 +7,7 @@ use cairn_model::ids::NodeId;
 use cairn_model::io::Clock as _;
 use cairn_model::proto::v1::change_run::Change;
 use cairn_model::proto::v1::get_task::By;
-use cairn_model::proto::v1::{Resources, RunState, StartRun, SubmitWith, TaskSpec};
+use cairn_model::proto::v1::{JobSpec, JobStep, Resources, RunState, StartRun, SubmitWith, TaskSpec};
 use cairn_node::NodeBuilder;
 use cairn_sdk::client::Client;
 use cairn_sdk::workflow::{Host, Run, Stop};
@@ -20,6 +20,10 @@ const START_MS: i64 = 1_900_000_000_000;
 
 async fn nap(run: Run, seconds: u64) -> Result<(), Stop> {
     run.sleep(Duration::from_secs(seconds)).await
+}
+
+fn task_spec() -> TaskSpec {
+    TaskSpec { command: vec!["true".into()], resources: Some(Resources::default()), ..TaskSpec::default() }
 }
 
 /// A cluster whose clocks were right when its leader was elected, with a host for sleeping runs.
@@ -81,10 +85,8 @@ impl Site {
 
     /// Submits a task that never runs, and returns its id.
     async fn submit(&self, once: &str) -> u64 {
-        let spec =
-            TaskSpec { command: vec!["true".into()], resources: Some(Resources::default()), ..TaskSpec::default() };
         self.client
-            .submit_with(SubmitWith { spec: Some(spec), once: once.into(), ..SubmitWith::default() })
+            .submit_with(SubmitWith { spec: Some(task_spec()), once: once.into(), ..SubmitWith::default() })
             .await
             .unwrap()
             .id
@@ -139,6 +141,10 @@ fn a_jump_of_a_lone_clock_moves_the_date_after_a_minute_and_nothing_else() {
 fn the_correction_of_a_boot_with_an_old_clock_ends_no_sleep() {
     with_voters(1, 1, |site| async move {
         site.start_nap("day", 86_400).await;
+        // Its last time before this run was a few hours ago.
+        let steps = vec![JobStep { task: Some(task_spec()), ..JobStep::default() }];
+        let daily = JobSpec { name: "daily".into(), schedule: "0 12 * * *".into(), steps, ..JobSpec::default() };
+        site.client.put_job(daily, None).await.unwrap();
         for restarts_again in [false, true] {
             site.power_off();
             site.set_clock(0, -40 * DAY_MS);
@@ -154,6 +160,7 @@ fn the_correction_of_a_boot_with_an_old_clock_ends_no_sleep() {
             site.assert_date(0).await;
             assert!(!site.has_woken("day").await);
             assert_eq!(site.submit(&key).await, task);
+            assert_eq!(site.client.get_job("daily").await.unwrap().runs, []);
         }
     });
 }

@@ -159,9 +159,12 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
         }
         command::Kind::RaiseFormat(raise) => Ok(reply::Kind::RaiseFormat(upgrade::raise(apply, raise)?)),
         command::Kind::SetCalendar(set) => {
+            let debt_ms = apply.head.calendar_debt_ms;
             let (reply, back) = calendar::set(apply, set);
             if !back.is_zero() {
                 job::go_back(apply, back)?;
+            } else if let repaid_ms @ 1.. = debt_ms.saturating_sub(apply.head.calendar_debt_ms) {
+                job::go_forward(apply, repaid_ms)?;
             }
             Ok(reply::Kind::SetCalendar(reply))
         }

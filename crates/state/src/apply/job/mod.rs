@@ -27,7 +27,7 @@ use cairn_model::rules::service::release;
 
 pub(crate) use self::control::control;
 pub(crate) use self::revert::revert;
-pub(crate) use self::runs::{go_back, on_task_ended, on_workflow_ended, start_run};
+pub(crate) use self::runs::{go_back, go_forward, on_task_ended, on_workflow_ended, start_run};
 use crate::apply::network::{allocation, containers};
 use crate::apply::workflow::object::jobs;
 use crate::apply::{Apply, event, publish, save, service, task, vm, volume};

@@ -300,6 +300,16 @@ pub(crate) fn start_run(apply: &mut Apply<'_>, start: &v1::StartJobRun) -> Resul
     }
 }
 
+/// Handles the correction of a backward jump. No time has passed, so the scheduled times within it were not missed.
+pub(crate) fn go_forward(apply: &mut Apply<'_>, by_ms: u64) -> Result<(), Fault> {
+    let now = calendar::now(&apply.head).unwrap_or_default().0;
+    for mut job in all(&apply.rows)? {
+        job.last_ms = job.last_ms.saturating_add(by_ms).min(now).max(job.last_ms);
+        save::job(apply, &job)?;
+    }
+    Ok(())
+}
+
 /// Handles a backward jump of calendar time. Schedules continue from the new time, and skip times that have already
 /// fired.
 pub(crate) fn go_back(apply: &mut Apply<'_>, by: Duration) -> Result<(), Fault> {
