@@ -118,8 +118,8 @@ pub(crate) fn describe_damage(server: &Server) -> String {
     let id = server.identity.id;
     if let Some(finding) = server.reader.scrub_finding() {
         return format!(
-            "The state file of member {id} is damaged: {finding}. No other voter can replace it at present, and the \
-             member serves only until it needs that page. See {RECOVERY}#a-damaged-disk"
+            "The state file of member {id} is damaged: {finding}. The member serves until it needs that page, or until \
+             other voters can replace the file. See {RECOVERY}#a-damaged-disk"
         );
     }
     if server.has_set_aside.load(Ordering::Relaxed) {

@@ -3,6 +3,7 @@
 use cairn_model::error::Fault;
 use cairn_model::error_text::STATE_DAMAGED;
 use cairn_model::limits::TICK;
+use cairn_model::problems::RECOVERY;
 use tonic::{Code, Status};
 
 use crate::Server;
@@ -18,7 +19,10 @@ impl Server {
             return Ok(());
         }
         sometimes!("a member with a damaged state refused a call");
-        Err(not_done(Code::Unavailable, format!("not done: {STATE_DAMAGED}, because its own is damaged")))
+        Err(not_done(
+            Code::Unavailable,
+            format!("not done: {STATE_DAMAGED}, because its own is damaged; see {RECOVERY}#a-damaged-disk"),
+        ))
     }
 
     /// Handles the fault that has ended a background loop. After a corruption it waits for the new state, and returns

@@ -150,9 +150,7 @@ async fn declare_dead(client: &Client, id: NodeId, is_confirmed: bool, output: O
     if !is_confirmed {
         let tasks = held_tasks(client, id).await?;
         if tasks.is_empty() {
-            return Err(Failure::Refused(format!(
-                "worker {id} has no task with `disconnect`, so nothing waits for it"
-            )));
+            return Err(Failure::Refused(format!("no task that you may view has `disconnect` and is on worker {id}")));
         }
         return Err(Failure::Refused(format!(
             "these tasks may still run on worker {id}: {}. If its machine is only cut off from the cluster, they will run \

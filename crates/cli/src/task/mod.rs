@@ -304,6 +304,9 @@ impl TaskCommand {
                     let row = [task.id.to_string(), phase_name(phase).to_string()];
                     let done = match is_ended(&Task { phase: phase.into(), ..Task::default() }) {
                         true => format!("has ended: {}", phase_name(phase)),
+                        false if is_disconnected(&task) => {
+                            "is stopping, once its worker returns or its hold ends; see: cairn task status".into()
+                        }
                         false => "is stopping".into(),
                     };
                     output::told(connection.output, &document, &row, format_args!("task {} {done}", name(&task)));

@@ -19,7 +19,8 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
     }
     for (damaged, why) in all {
         let text = format!(
-            "The state of {damaged} is damaged: {why}. Save a backup, and then run as root: cairn cluster repair"
+            "The state of {damaged} is damaged: {why}. Save a backup, and then run as root: cairn cluster repair. \
+             If that cannot correct it, add --delete {damaged}"
         );
         let problem = |subject, name: &str| Problem::new(Kind::Damaged, subject, name, &text);
         findings.problems.push(match damaged {

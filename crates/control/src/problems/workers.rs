@@ -73,7 +73,7 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
                 "Worker {} is offline. Task {} may still run there, and keeps its name for {left} more minutes. Start the \
                  worker, or if its machine is off for certain: cairn worker declare-dead {id}",
                 title(&worker),
-                task.id
+                task::name(&task)
             );
             findings.problems.push(Problem::new(Kind::WorkerOffline, Subject::Worker, id, text));
         }

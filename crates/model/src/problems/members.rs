@@ -7,6 +7,7 @@ use crate::error_text::STATE_DAMAGED;
 use crate::ids::{ClusterId, NodeId};
 use crate::io::{ChannelError, Elapsed};
 use crate::limits::CERTIFICATE_WARNING;
+use crate::limits::CLOCK_SKEW_MAX;
 use crate::proto::v1::{MemberReport, MemberRole, StatusReply};
 use crate::rules::member::is_server;
 
@@ -34,7 +35,13 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
     if status.leader == 0 && !voters.is_empty() {
         let needed = voters.len() / 2 + 1;
         let up = voters.iter().filter(is_up).count();
+        let has_damage = answers.values().any(|answer| answer.is_err_and(|why| why.contains(STATE_DAMAGED)));
         let advice = match up >= needed {
+            // A damaged member may have the only copy of the last writes.
+            false if has_damage => format!(
+                "Start any that are down. If this lasts, no intact member has all writes, so salvage the servers: \
+                 {RUNBOOKS}#salvage"
+            ),
             true => "An election takes a few seconds. If this lasts, check their logs, their disks and the network between them.".into(),
             false => format!(
                 "Start those that are down. If a majority is lost for good, save what is left (cairn snapshot save \
@@ -162,6 +169,14 @@ pub fn warnings(servers: &[&StatusReply]) -> Vec<Problem> {
             _ => continue,
         };
         problems.push(Problem::new(Kind::MemberBehind, Subject::Member, id, text));
+    }
+    if u128::from(leader.calendar_ahead_ms) > CLOCK_SKEW_MAX.as_millis() {
+        let text = format!(
+            "The servers' clocks were set back. Schedules and sleeps run at half speed for {} more seconds, until the \
+             cluster's time matches them.",
+            leader.calendar_ahead_ms / 500
+        );
+        problems.push(Problem::new(Kind::ClockSkew, Subject::Member, "", text));
     }
     for skew in &leader.clock_skews {
         let id = skew.member;

@@ -106,6 +106,7 @@ impl ClusterService {
                 .map(|id| id.0)
                 .collect(),
             backups: super::backups::status(&self.0),
+            calendar_ahead_ms: cairn_state::calendar::ahead_ms(&head, self.0.raft.cluster_time()),
             disk_damage: crate::scrub::describe_damage(&self.0),
             clock_skews: self.0.clock_skews(),
             executors: head.executors,

@@ -42,6 +42,11 @@ pub fn now(head: &Head) -> Option<WallTime> {
     at(head, ClusterTime(head.cluster_time_ms))
 }
 
+/// How far calendar time is ahead of the time that it slews to.
+pub fn ahead_ms(head: &Head, time: ClusterTime) -> u64 {
+    at(head, time).unwrap_or_default().0.saturating_sub(target_at(head, time).unwrap_or_default().0)
+}
+
 /// Calendar time without its jumps, on which sleeps run; `None` until it is first set.
 pub fn steady_at(head: &Head, time: ClusterTime) -> Option<WallTime> {
     at(head, time).map(|time| WallTime(time.0.saturating_add_signed(steady_shift_ms(head))))

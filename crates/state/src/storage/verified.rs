@@ -75,7 +75,10 @@ impl Integrity {
 
     /// Marks the file as corrupt. The first reason is kept.
     pub(crate) fn condemn(&self, why: String) {
-        self.corruption.get_or_init(|| why);
+        self.corruption.get_or_init(|| {
+            tracing::error!("a state file is damaged: {why}");
+            why
+        });
     }
 
     /// Describes a wrong page that a scrub has found, and that has not been overwritten since.
@@ -94,6 +97,7 @@ impl Integrity {
             let _writing = self.exclude_writes();
             if !self.wrong_pages(disk, name, page..page + 1)?.is_empty() {
                 sometimes!("a scrub found a damaged page");
+                tracing::error!("a scrub has found damage in {name}: {}; check the disk", describe(page));
                 self.checksums().scrub_finding = Some(page);
                 break;
             }
