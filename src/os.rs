@@ -11,6 +11,8 @@ use std::sync::Arc;
 pub use cairn_cli::start_logging;
 use cairn_drivers::storage::data_dir;
 #[doc(inline)]
+pub use cairn_drivers::storage::sealing::AgeKeys;
+#[doc(inline)]
 pub use cairn_drivers::{DataDir, FirecrackerConfig, Shims, shims, time_syncs};
 use cairn_model::error::{Context, Fault};
 use cairn_model::io::Io;

@@ -139,6 +139,7 @@ tests:
       - { series: 'cairn_problem{job="job_stalled",instance="n1",kind="job_stalled",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_retrying",instance="n1",kind="runs_retrying",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="blob_missing",instance="n1",kind="blob_missing",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="sealing_key_missing",instance="n1",kind="sealing_key_missing",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="damaged",instance="n1",kind="damaged",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_failed",instance="n1",kind="runs_failed",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="application_failed",instance="n1",kind="application_failed",name="x"}', values: 1x30 }
@@ -164,6 +165,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: blob_missing }
             exp_annotations: { summary: "No server has a file that a job or a task needs." }
+      - alertname: CairnSealingKeyMissing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: sealing_key_missing, name: x }
+            exp_annotations: { summary: "Member x cannot open all secrets." }
       - alertname: CairnStatesDiffer
         eval_time: 20m
         exp_alerts:

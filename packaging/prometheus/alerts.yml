@@ -26,6 +26,11 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "No server has a file that a job or a task needs." }
+      - alert: CairnSealingKeyMissing
+        expr: max by (job, name) (cairn_problem{kind="sealing_key_missing"})
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: "Member {{ $labels.name }} cannot open all secrets." }
       - alert: CairnDiskDamaged
         expr: max by (job, name) (cairn_problem{kind="disk_damaged"})
         labels: { severity: critical }

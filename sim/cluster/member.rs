@@ -8,6 +8,7 @@ use cairn_model::io::{Channel, ChannelError};
 use tokio::sync::oneshot;
 use tower::{ServiceExt, service_fn};
 
+use crate::host::sealing::SimKeys;
 use crate::host::world::Host;
 use crate::plan::draw::MOVES_MAX;
 
@@ -15,6 +16,7 @@ use crate::plan::draw::MOVES_MAX;
 pub struct Member {
     /// Its host.
     pub host: Arc<Host>,
+    pub(crate) sealing_keys: Arc<SimKeys>,
     pub(super) stop: Mutex<Option<(oneshot::Sender<()>, oneshot::Receiver<()>)>>,
     /// Its id in the cluster, once it has one.
     pub(super) id: Mutex<Option<NodeId>>,
@@ -47,6 +49,7 @@ impl Member {
         let (stop, id, founded, rotten, doubtful, waiting, moves, removed, misled, inside) = Default::default();
         Arc::new(Self {
             host,
+            sealing_keys: Arc::default(),
             stop,
             id,
             present: AtomicBool::new(present),

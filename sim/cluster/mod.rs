@@ -212,6 +212,7 @@ impl Cluster {
             .newest_format(self.newest_format(&member))
             .entry_reads(self.plan.entry_reads)
             .scrub_pause(Duration::from_secs(if rots { 2 } else { 15 }))
+            .sealing_keys(member.sealing_keys.clone())
             .role(self.plan.role(place))
             .wants_certificate(self.wants_certificate(place))
             .lease_reads(self.plan.lease_reads)

@@ -7,6 +7,7 @@ pub mod clock;
 pub mod launcher;
 pub mod network;
 pub(crate) mod overlay;
+pub(crate) mod sealing;
 pub(crate) mod shim;
 pub mod spawn;
 pub mod timer;

@@ -111,7 +111,7 @@ fn counters(
         revision, sessions_opened, sessions_live, members_added, tasks_submitted, tasks_live, tasks_pending, tasks_ended, tasks_forgotten,
         attempts_assigned, workers_live, leases_live, alarms_no_space, alarms_corrupt, auth_revision, jobs, events, inputs_bytes,
         runs_started, runs_live, runs_ended, runs_bytes, run_changes, run_fences, workflows, tokens_created, audit_records, damaged,
-        replies_bytes, compacts_own_history: _, calendar_shift_ms: _, calendar_debt_ms: _,
+        replies_bytes, compacts_own_history: _, calendar_shift_ms: _, calendar_debt_ms: _, secret_changes, ref sealing_keys,
         applied_index: _, applied_term: _, cluster_time_ms: _, rows_digest: _, conf_state: _, compacted: _, sweep_from: _, format: _,
         term_began_ms: _, noted_term: _, auth_enabled: _, auth_key: _, calendar_ms: _, calendar_at_ms: _, calendar_ahead_ms: _, calendar_back_ms: _,
         patient_until_ms: _, grace_floor_ms: _, credential_key: _, needs_credential_key: _, tuples, objects, ref executors,
@@ -144,7 +144,19 @@ fn counters(
     let by_workflow = column(rows, Table::Workflows, |row: v1::WorkflowRow| row.admitted + row.queued)?.iter().sum();
     let tuples = tuples.unwrap_or_default();
     let of_tuples = |of: fn(v1::Tuple) -> u64| Ok::<_, Fault>(column(rows, Table::Tuples, of)?.iter().sum());
+    let mut namespaces = std::collections::BTreeSet::from(["default".to_owned()]);
+    rows.scan(Table::Namespaces, ALL, &mut |name, _| {
+        namespaces.insert(String::from_utf8_lossy(name).into());
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let mut secrets = Vec::new();
+    for namespace in namespaces {
+        secrets.extend(cairn_state::secret::list(rows, &namespace)?);
+    }
+    let used_keys = std::collections::BTreeSet::from_iter(secrets.iter().map(|row| &row.sealing_key));
     Ok(vec![
+        gives("secret_changes", secret_changes, secrets.iter().map(|row| row.revision).collect()),
+        ("sealing_keys", sealing_keys.len() as u64, used_keys.len() as u64),
         ("rows of executors", executors.iter().map(|it| it.rows).sum(), count(Table::ExecutorRows)?),
         (
             "bytes of executors",

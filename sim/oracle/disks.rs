@@ -13,6 +13,9 @@ use super::{Evidence, Oracle, Violations};
 use crate::host::network::HostId;
 use crate::host::world::Host;
 
+/// What the value of every secret begins with.
+pub(crate) const SECRET: &str = "top secret";
+
 /// Checks that a booting host's log has not lost the term, vote or entries last seen on it.
 pub fn on_boot(host: HostId, before: &Promised, now: &Result<Promised, String>, violations: &Violations) {
     let why = match now {
@@ -50,6 +53,14 @@ impl Oracle for Durability {
         let disk = host.disk.boot();
         if disk.size(SET_ASIDE).is_ok() && host.disk.counts().rotten == 0 {
             violations.add("only a damaged state is replaced", format!("host {} has set its state aside", host.id));
+        }
+        for name in disk.list().unwrap_or_default() {
+            let mut bytes = vec![0; disk.size(&name).unwrap_or(0) as usize];
+            if disk.read_uncached(&name, 0, &mut bytes).is_ok()
+                && bytes.utf8_chunks().any(|it| it.valid().contains(SECRET))
+            {
+                violations.add("no server stores a secret as plain text", format!("{name} of host {}", host.id));
+            }
         }
         let checked = Log::open(&*disk)
             .and_then(|log| open_state(&disk, &log, format::NEWEST))

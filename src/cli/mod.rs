@@ -82,10 +82,10 @@ enum Command {
         #[command(subcommand)]
         command: snapshot::Snapshot,
     },
-    /// Create a certificate authority, a cluster token and node certificates
+    /// Create a certificate authority, a cluster token, a sealing key and node certificates
     #[command(
         after_help = "Examples:\n  cairn credentials n1.example 10.0.0.1\n  cairn credentials n2.example 10.0.0.2\n\n\
-        The authority and the token in the directory are reused, so that all nodes share them."
+        The authority, the token and the sealing key in the directory are reused, so that all nodes share them."
     )]
     Credentials(credentials::Credentials),
     /// Generate shell completions, manual pages and the schema of job files

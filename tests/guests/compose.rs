@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::lab::{HUB, Lab, WORKERS};
+use crate::lab::{CAIRN, HUB, Lab, WORKERS};
 use crate::running::until;
 
 const FILE: &str = r#"
@@ -106,7 +106,9 @@ fn an_update_loses_no_request_and_a_killed_worker_no_row() {
     {
         lab.write(name, text);
     }
-    let _server = lab.start(HUB);
+    lab.done("credentials hub");
+    let sealing = ["--sealing-key", "credentials/sealing-key"];
+    let _server = Lab::start_with(lab.on(HUB), CAIRN.as_ref(), HUB, "192.168.77.1", &sealing);
     let mut workers = WORKERS.map(|machine| lab.start_packaged(machine));
     until("both are online", || lab.done("worker list").matches("container-network").count() == 2);
     lab.done("compose up");
@@ -135,13 +137,18 @@ fn an_update_loses_no_request_and_a_killed_worker_no_row() {
     });
     assert!(lab.done("compose down").contains("shop-db/0 are kept"));
     assert_eq!([lab.done("job list -o simple"), lab.done("kv list --prefix /secrets/ -o simple")], ["", ""]);
-    lab.write("compose.yaml", &FILE.replace(" db:", " renamed:").replace("PGHOST: db", "PGHOST: renamed"));
+    let renamed = FILE.replace(" db:", " renamed:").replace("PGHOST: db", "PGHOST: renamed");
+    lab.write("compose.yaml", &format!("x-cairn-seal-secrets: true{renamed}"));
     lab.done("compose up -n default");
+    assert_eq!(lab.done("compose up").matches("healthy and unchanged").count(), 3);
+    assert!(lab.done("secret list -o simple").starts_with("compose.shop.password.1"));
+    assert_eq!(lab.done("kv list --prefix /secrets/ -o simple"), "");
     let rows = lab.done("task exec shop-renamed/0 -- env PGPASSWORD=sesame psql -Atc 'select id from orders'");
     let rows: BTreeSet<usize> = rows.lines().map(|id| id.parse().unwrap()).collect();
     let answers = answers.into_inner().unwrap();
     assert_eq!((0..answers.len()).find(|id| !answers[*id].is_empty() && !rows.contains(id)), None);
     lab.done("compose down --volumes");
+    assert_eq!(lab.done("secret list -o simple"), "");
     until("nothing is left", || {
         lab.done("volume list -o simple").is_empty() && WORKERS.into_iter().all(|it| lab.is_clean(it))
     });

@@ -39,6 +39,7 @@ mod problems;
 mod recovery;
 mod running;
 mod scheduling;
+mod secrets;
 mod secured;
 mod services;
 mod shipping;

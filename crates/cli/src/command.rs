@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 
-use crate::admin::{alarm, audit, auth, cluster, debug, namespace, token, top, volume, worker};
+use crate::admin::{alarm, audit, auth, cluster, debug, namespace, secret, token, top, volume, worker};
 use crate::job::events;
 use crate::store::{bench, kv, lease, lock};
 use crate::task::run;
@@ -282,6 +282,15 @@ pub enum ClientCommand {
         #[command(subcommand)]
         command: namespace::NamespaceCommand,
     },
+    /// Store passwords and keys for jobs, encrypted; no command shows a value
+    #[command(after_help = "Examples:\n  cairn secret set db\n  cairn secret set tls.key --file site.key -n shop\n  \
+        cairn secret list\n\nA job reads one with env = { PASSWORD = \"{secret:db}\" }, or in a template with {{ secret(\"db\") }}.")]
+    Secret {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: secret::SecretCommand,
+    },
     /// Create and revoke tokens for workers and programs
     #[command(after_help = "Examples:\n  cairn token create --worker --ttl 1h > join-token\n  \
         cairn token create --role cairn:metrics --name prometheus\n  cairn token list\n  cairn token revoke --worker 4")]
@@ -373,6 +382,7 @@ impl ClientCommand {
                 Self::Alarm { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Auth { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Namespace { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Secret { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Token { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Audit { connection, audit } => audit.run(&connection).await.map(|()| 0),
                 Self::Bench { connection, load } => load.run(&connection).await.map(|()| 0),

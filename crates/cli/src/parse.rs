@@ -14,8 +14,8 @@ use crate::{Connection, context};
 /// The id of `--namespace`.
 const NAMESPACE: &str = "namespace";
 /// The commands that it applies to.
-const NAMESPACED: [&str; 11] =
-    ["apply", "run", "task", "job", "compose", "vm", "network", "volume", "events", "deployment", "app"];
+const NAMESPACED: [&str; 12] =
+    ["apply", "run", "task", "job", "compose", "secret", "vm", "network", "volume", "events", "deployment", "app"];
 /// The ids of their arguments that name a job. The commands get these names in their stored form.
 const JOB_NAMES: [&str; 2] = ["job", "vm"];
 
@@ -59,7 +59,12 @@ pub fn parse<T: CommandFactory + FromArgMatches>(
     }
     // A name's own prefix takes precedence.
     let prefix = |id: &str| Some(text(leaf, id)?.split_once(':')?.0);
-    let within = JOB_NAMES.into_iter().find_map(prefix).or(text(leaf, NAMESPACE)).filter(|_| is_namespaced);
+    let within = JOB_NAMES
+        .into_iter()
+        .chain((*name == "secret").then_some("name"))
+        .find_map(prefix)
+        .or(text(leaf, NAMESPACE))
+        .filter(|_| is_namespaced);
     let is_by_id = text(leaf, "task").is_some_and(|task| task.parse::<u64>().is_ok());
     let needs = needs(name, verb, leaf, prefix("task").or(prefix("name")).or(within).filter(|_| !is_by_id));
     if let Some(within) = within {
@@ -110,6 +115,7 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
     };
     let permission = match (command, verb) {
         ("kv", "compact")
+        | ("secret", "reseal")
         | ("network", "create" | "delete" | "release")
         | ("volume", "adopt" | "discard" | "import")
         | ("deployment", "add" | "delete")

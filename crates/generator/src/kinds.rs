@@ -78,6 +78,7 @@ kinds! { |it|
     RenewWorker (Work, 3) => work::renew(it),
     RenewWorkers (Work, 1) => work::renew_many(it),
     SetWorkerStatus (Work, 1) => work::status(it),
+    ChangeSecret (Work, 1) => store::secret(it),
     DeclareDead (Work, 1) => v1::DeclareDead { worker: it.pick(&[1, 2, 3]), ..default() },
     ExpireWorkers (Work, 1) => v1::ExpireWorkers { workers: vec![1, 2, 3] },
     PutJob (Work, 8) => work::put_job(it),

@@ -63,6 +63,17 @@ pub(crate) fn alarm(it: &Source<'_, '_>) -> AlarmRequest {
     AlarmRequest { action: it.pick(&[0, 1, 2, 2, 2, 2]), member_id: 1, alarm: it.pick(&[1, 2]) }
 }
 
+pub(crate) fn secret(it: &Source<'_, '_>) -> v1::ChangeSecret {
+    let sealed = v1::SealedValue { sealed: "sealed".into(), sealing_key: it.text(&["old", "new"]) };
+    v1::ChangeSecret {
+        name: it.text(&["a", "default:a", "b", "team:a"]),
+        verb: it.pick(&[0, 0, 1, 2]),
+        sealed: (!it.one_in(8)).then_some(sealed),
+        resealed_revision: it.below(4),
+        ..Default::default()
+    }
+}
+
 pub(crate) fn calendar(it: &Source<'_, '_>) -> v1::SetCalendar {
     let now = cairn_state::calendar::now(it.head).unwrap_or_default().0;
     v1::SetCalendar {

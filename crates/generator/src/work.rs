@@ -28,7 +28,8 @@ fn gpus(count: u32) -> Vec<Counted> {
 fn options(it: &Source<'_, '_>) -> TaskOptions {
     let scheduling = || Scheduling { priority: it.pick(&[0, 5]), resources: it.rarely(2, || gpus(1)), ..default() };
     let package = || Package { artifacts: vec![Artifact { name: "file".into(), file: file(), kind: 0 }], ..default() };
-    TaskOptions { scheduling: it.one_in(3).then(scheduling), package: it.one_in(5).then(package), ..default() }
+    let secrets = it.rarely(12, || vec![Secret { variable: "A".into(), name: "a".into(), ..default() }]);
+    TaskOptions { scheduling: it.one_in(3).then(scheduling), package: it.one_in(5).then(package), secrets, ..default() }
 }
 
 pub(crate) fn submit(it: &Source<'_, '_>) -> SubmitWith {
@@ -114,6 +115,7 @@ pub(crate) fn register(it: &Source<'_, '_>) -> RegisterWorker {
         is_disk_short: it.one_in(12),
         volume_room_bytes: it.pick(&[None, Some(0), Some(1 << 40), Some(1 << 40)]),
         clock_ahead_ms: it.rarely(12, || i64::MIN),
+        lacks_sealing_key: it.one_in(20),
     }
 }
 

@@ -86,6 +86,7 @@ tables! {
     Damage = "damage",
     Accounts = "accounts",
     BlobReservations = "blob reservations",
+    Secrets = "secrets",
 }
 
 impl Table {

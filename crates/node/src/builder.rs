@@ -9,6 +9,7 @@ use cairn_model::error::Fault;
 use cairn_model::executor::CommandExecutor;
 use cairn_model::history::History;
 use cairn_model::ids::Address;
+use cairn_model::io::SealingKeys;
 use cairn_model::io::{Channel, Io};
 use cairn_model::limits;
 use cairn_raft::core::Flow;
@@ -71,6 +72,7 @@ pub struct NodeBuilder {
     pub(crate) newest_format: u32,
     pub(crate) entry_reads: u64,
     pub(crate) scrub_pause: Duration,
+    pub(crate) sealing_keys: Option<Arc<dyn SealingKeys>>,
     pub(crate) answer_budget: u64,
     pub(crate) threads: usize,
     pub(crate) collector: Option<Channel>,
@@ -118,6 +120,7 @@ impl NodeBuilder {
             newest_format: format::NEWEST,
             entry_reads: limits::READ_BYTES_MAX,
             scrub_pause: crate::scrub::PAUSE,
+            sealing_keys: None,
             answer_budget: limits::ANSWER_BUDGET_BYTES,
             threads: 1,
             collector: None,
@@ -283,6 +286,12 @@ impl NodeBuilder {
     #[doc(hidden)]
     pub fn entry_reads(mut self, bytes: u64) -> Self {
         self.entry_reads = bytes;
+        self
+    }
+
+    /// Sets the keys with which a server seals and opens secrets. All servers need the same. Default: none.
+    pub fn sealing_keys(mut self, keys: Arc<dyn SealingKeys>) -> Self {
+        self.sealing_keys = Some(keys);
         self
     }
 

@@ -44,6 +44,8 @@ use tonic::{Request, Status};
 /// The error of a worker whose credential was revoked or predates a restore.
 const REVOKED: &str = "the servers refuse this worker's credential; restart it with a join token that is newer than its \
     last (cairn token create --worker, with --certificate if it has no TLS files), after `cairn reset` if it was removed";
+/// How long a worker stays with a server that lacks a sealing key. All may lack it, and the lease must be renewed.
+const KEYLESS_PATIENCE: Duration = Duration::from_secs(10);
 /// Logs one warning per this many consecutive stream failures.
 const WARN_EVERY: u32 = 32;
 
@@ -85,6 +87,7 @@ struct Known {
     /// The last poll whose renewal was committed.
     renewed: u64,
     clock_ahead_ms: i64,
+    lacks_sealing_key: bool,
     removed: bool,
     /// The last server that answered refused the worker's credential.
     is_refused: bool,
@@ -118,6 +121,7 @@ impl Remote {
             renewal: None,
             renewed: 0,
             clock_ahead_ms: 0,
+            lacks_sealing_key: false,
             removed: false,
             is_refused: false,
         };
@@ -288,6 +292,7 @@ impl Remote {
         };
         let mut tasks: BTreeMap<TaskId, Task> = BTreeMap::new();
         let (mut whole, mut period) = (true, WATCH_PERIOD);
+        let began = clock.now();
         let why = loop {
             let until = if question.is_answered { question.sent + period } else { question.due };
             let wanted = async {
@@ -332,8 +337,12 @@ impl Remote {
                         self.check_clock(end.wall_ms, clock.now().since(question.sent));
                     }
                     period = Duration::from_millis(end.period_ms.into()).clamp(WATCH_PERIOD, WATCH_PERIOD_MAX);
+                    let prefers_another = end.lacks_sealing_key && end.servers.len() > 1;
                     if let Err(status) = self.take(end, &tasks, server) {
                         break status;
+                    }
+                    if prefers_another && question.is_answered && clock.now().since(began) > KEYLESS_PATIENCE {
+                        break Status::unavailable("it lacks a sealing key");
                     }
                 }
                 None => break Status::unavailable("assignment update from a newer version"),
@@ -404,6 +413,7 @@ impl Remote {
             known.answered = known.answered.max(end.answered);
             known.takes_renewals = end.takes_renewals;
             known.renewed = end.renewed;
+            known.lacks_sealing_key = end.lacks_sealing_key;
             (known.look, known.address) = (Some(look), Some(address));
         }
         self.changed.notify_waiters();
@@ -482,6 +492,10 @@ impl Desired for Remote {
             self.wait(|known| (known.answered >= number && here(known)).then_some(())).await;
             Ok(())
         })
+    }
+
+    fn lacks_sealing_key(&self) -> bool {
+        self.lock().lacks_sealing_key
     }
 
     fn clock_ahead_ms(&self) -> i64 {

@@ -140,6 +140,12 @@ impl NodeBuilder {
             answer_budget: self.answer_budget,
         };
         let server = Server::new(io.clone(), identity, raft, reader, outputs.clone(), metrics, bounds);
+        if let Some(keys) = self.sealing_keys {
+            server.set_sealing_keys(keys);
+        }
+        for key in server.reader.shared_view().iter().flat_map(|view| server.keyring().lacking(&view.0)) {
+            tracing::warn!("secrets need the sealing key for {key}, which this server lacks");
+        }
         needed_blobs::protect(&server);
         let health = Health::default();
         let handler = api::handler(&server, &health, self.events_max, self.program);

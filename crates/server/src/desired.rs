@@ -20,11 +20,16 @@ use cairn_worker::{Desired, Look, Refusal};
 use futures_util::future::BoxFuture;
 
 use crate::Server;
+use crate::secrets::Keyring;
 
 impl Desired for Server {
     fn look(&self) -> Result<Option<Look>, Fault> {
         let (head, rows) = self.reader.view()?;
-        look(&head, &rows, self.identity.id).map(Some)
+        look_with(&head, &rows, &self.keyring(), self.identity.id).map(Some)
+    }
+
+    fn lacks_sealing_key(&self) -> bool {
+        self.reader.shared_view().is_ok_and(|view| !self.keyring().lacking(&view.0).is_empty())
     }
 
     fn volumes(&self) -> Result<Option<v1::VolumeWork>, Fault> {
@@ -88,6 +93,10 @@ impl Desired for OwnWorker {
         Ok(look)
     }
 
+    fn lacks_sealing_key(&self) -> bool {
+        self.server.lacks_sealing_key()
+    }
+
     fn volumes(&self) -> Result<Option<v1::VolumeWork>, Fault> {
         self.server.volumes()
     }
@@ -142,21 +151,26 @@ pub fn is_volatile(task: &v1::Task) -> bool {
 }
 
 /// Adds what a task reads from other rows: secrets, its credential, and the inputs of its templates.
-pub fn supply(head: &v1::Head, rows: &View, task: &mut v1::Task) -> Result<(), Fault> {
+pub fn supply(head: &v1::Head, rows: &View, keyring: &Keyring, task: &mut v1::Task) -> Result<(), Fault> {
+    let open = |name: &str| keyring.open(rows, name);
     if task.phase() == TaskPhase::Assigned {
-        secret::reveal(&Store::of(head, rows), task)?;
+        secret::supply(&Store::of(head, rows), &open, task)?;
         credential::supply(head, rows, task)?;
     }
-    template::supply(&Store::of(head, rows), task)
+    template::supply(&Store::of(head, rows), &open, task)
 }
 
-/// Reads a worker's desired state from a view.
+/// Reads a worker's desired state from a view, without opening secrets.
 ///
 /// # Errors
 /// The database failed.
 pub fn look(head: &v1::Head, rows: &View, worker: NodeId) -> Result<Look, Fault> {
+    look_with(head, rows, &Keyring::default(), worker)
+}
+
+fn look_with(head: &v1::Head, rows: &View, keyring: &Keyring, worker: NodeId) -> Result<Look, Fault> {
     let mut tasks = task::of_worker(rows, worker)?;
-    tasks.iter_mut().try_for_each(|task| supply(head, rows, task))?;
+    tasks.iter_mut().try_for_each(|task| supply(head, rows, keyring, task))?;
     let tasks = Arc::new(tasks);
     let epoch = worker::find(rows, worker)?.map(|worker| worker.epoch);
     Ok(Look { index: Index(head.applied_index), epoch, tasks, live: true })

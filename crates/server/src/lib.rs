@@ -20,6 +20,7 @@
 //! | `executors` | queries of executors, and enabling their versions |
 //! | `leases` | renewals that need no write, and the time that a lease has left |
 //! | `startup` | delaying calls until a restarted member has caught up |
+//! | [`secrets`] | sealing secrets, and opening them for workers |
 //! | `healing` | refusing calls and pausing loops while the state is corrupt |
 //! | `browse` | the dashboard's searches |
 //! | [`pool`] | threads for long work |
@@ -55,6 +56,7 @@ mod propose;
 pub mod query;
 pub mod read;
 mod records;
+pub mod secrets;
 mod space;
 mod startup;
 pub mod worker_renewals;
@@ -62,7 +64,7 @@ pub mod worker_renewals;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use cairn_control::controller::Renewals;
@@ -135,6 +137,7 @@ pub struct Server {
     pub bounds: Bounds,
     startup: Startup,
     timekeeper: Mutex<Timekeeper>,
+    sealing_keys: OnceLock<Arc<dyn cairn_model::io::SealingKeys>>,
     channels: Mutex<BTreeMap<Address, Channel>>,
     forwarder: Forwarder,
     /// While the disk is short of space: its free bytes, and the floor.
@@ -231,6 +234,7 @@ impl Server {
             recorded: Mutex::default(),
             hashers,
             timekeeper: Mutex::default(),
+            sealing_keys: OnceLock::new(),
         });
         server.keep_calendar();
         server

@@ -36,7 +36,7 @@ fn visibility(named: &str, rows: &View, rights: Rights<'_>) -> Result<impl Fn(&s
     Ok(move |it: &str| only.map_or_else(|| rights.in_namespace(Some(it), Permission::View).is_ok(), |only| only == it))
 }
 
-fn check_exists(named: &str, rows: &View) -> Result<(), NoAnswer> {
+pub(crate) fn check_exists(named: &str, rows: &View) -> Result<(), NoAnswer> {
     match named.is_empty() || namespace::find(rows, named)?.is_some() {
         true => Ok(()),
         false => Err(namespace::not_found(named).into()),

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
-use cairn_model::limits::{AUTH_NAME_BYTES_MAX, PASSWORD_BYTES_MAX};
+use cairn_model::limits::{AUTH_NAME_BYTES_MAX, JOB_STEPS_MAX, PASSWORD_BYTES_MAX};
 use cairn_model::proto::v1;
 use cairn_model::proto::v1::change_auth::Change;
 use cairn_model::proto::v1::command::Kind;
@@ -20,10 +20,10 @@ use crate::Server;
 pub(crate) type Logins = Mutex<BTreeMap<Vec<u8>, Weak<OnceCell<bool>>>>;
 
 impl Server {
-    /// Fills in random ids and secrets, and replaces a password with its hash.
+    /// Fills in random ids and keys, seals a secret, and replaces a password with its hash.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT` if a password is too long, `RESOURCE_EXHAUSTED` if too many passwords wait to be hashed.
+    /// `INVALID_ARGUMENT` if a password or a secret is too long, `RESOURCE_EXHAUSTED` if too many passwords wait to be hashed.
     pub async fn fill_in(&self, command: &mut v1::Command) -> Result<(), Status> {
         match &mut command.kind {
             // A retry in the same session gets the cached reply, whatever id is generated for it.
@@ -32,6 +32,19 @@ impl Server {
             Some(Kind::OpenSession(open)) => open.id = self.draw_id(),
             Some(Kind::ChangeRun(change)) => change.key = self.draw::<16>().to_vec().into(),
             Some(Kind::Invoke(invoke)) => invoke.id = self.draw::<16>().to_vec().into(),
+            Some(Kind::ChangeSecret(change)) => self.seal(change)?,
+            Some(Kind::PutJob(v1::PutJob { spec: Some(job), .. })) => {
+                for step in job.steps.iter().take(JOB_STEPS_MAX) {
+                    let Some(task) = &step.task else { continue };
+                    self.check_placeholders(&command.user, &job.name, task, step.options.as_ref())?;
+                }
+            }
+            Some(Kind::SubmitWith(v1::SubmitWith { spec: Some(task), options, .. })) => {
+                self.check_placeholders(&command.user, &task.name, task, options.as_ref())?;
+            }
+            Some(Kind::SubmitTask(v1::SubmitTask { spec: Some(task) })) => {
+                self.check_placeholders(&command.user, &task.name, task, None)?;
+            }
             Some(Kind::ChangeAuth(change)) => match &mut change.change {
                 Some(Change::Enable(_)) => change.key = self.draw::<32>().to_vec().into(),
                 Some(Change::AddUser(add)) => add.hashed_password = self.hash(&mut add.password).await?,

@@ -26,6 +26,7 @@ use tonic::Status;
 
 use crate::budget::Room;
 use crate::listing::{Identify, Tokens, Within};
+use crate::secrets::Comparison;
 use crate::{Answered, Caller, ReadOptions, Server};
 
 /// A read-only transaction with at most this many single-key comparisons and operations runs inline, not on the pool.
@@ -122,6 +123,10 @@ impl Server {
                 Kind::ListNamespaces(list) => told(self.read(options, caller, list).await?, Answer::ListNamespaces),
                 Kind::ListTokens(_) => {
                     told(self.read(options, caller, Tokens(self.raft.cluster_time())).await?, Answer::ListTokens)
+                }
+                Kind::ListSecrets(list) => told(self.read(options, caller, list).await?, Answer::ListSecrets),
+                Kind::CompareSecret(asked) => {
+                    told(self.read(options, caller, Comparison(self.keyring(), asked)).await?, Answer::CompareSecret)
                 }
                 Kind::ListAudit(list) => told(self.read(options, caller, list).await?, Answer::ListAudit),
                 Kind::LocateActor(locate) => told(self.read(options, caller, locate).await?, Answer::LocateActor),

@@ -27,7 +27,7 @@ pub use self::net::{Sockets, route_to};
 pub use self::process::signals::{block_stop_signals, interrupted, reload_signal, stop_signal};
 pub use self::process::spawn::Tasks;
 pub use self::process::{cores, end_on_panic, exit, host_name, own_binary, raise_file_limit, runtime};
-pub use self::terminal::prompt::read_secret;
+pub use self::terminal::prompt::{read_secret, read_secret_line};
 pub use self::text::{make_dir, read_text, write_new};
 
 /// The I/O of a client, which has no disk. Call it within a tokio runtime.

@@ -158,6 +158,7 @@ impl Shared {
             is_disk_short,
             volume_room_bytes,
             clock_ahead_ms: self.desired.clock_ahead_ms(),
+            lacks_sealing_key: self.desired.lacks_sealing_key(),
         }
     }
 

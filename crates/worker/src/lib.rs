@@ -68,7 +68,7 @@ pub use self::outputs::{Outputs, outputs};
 use self::transfer::VolumeStore;
 
 /// The capability level of this version's workers, if their launcher has a volume store.
-pub const UNDERSTANDS: u32 = task::DISCONNECT;
+pub const UNDERSTANDS: u32 = cairn_model::rules::task::SECRETS;
 
 /// What a worker offers to tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -164,6 +164,12 @@ pub trait Desired: Send + Sync + 'static {
     #[doc(hidden)]
     fn clock_ahead_ms(&self) -> i64 {
         0
+    }
+
+    /// Whether the server that the view comes from cannot open all secrets.
+    #[doc(hidden)]
+    fn lacks_sealing_key(&self) -> bool {
+        false
     }
 
     /// The servers from which this worker can fetch missing blobs.

@@ -20,7 +20,7 @@ const BYTES_MAX: usize = 64 * 1024;
 pub struct Masks(Vec<String>);
 
 impl Masks {
-    /// Of an attempt's secrets, its token, and the keys that its templates read.
+    /// Of an attempt's secrets, its token, and what its templates read.
     pub fn of(request: &LaunchRequest) -> Self {
         let secrets = request.launch.secrets.iter().map(|(_, value)| &**value);
         Self::of_values(secrets.chain(values(request.inputs.as_ref())))
@@ -70,11 +70,9 @@ impl Masks {
 
 /// Published addresses are no secrets.
 fn values(inputs: Option<&TemplateInputs>) -> impl Iterator<Item = &str> {
-    inputs
-        .into_iter()
-        .flat_map(|inputs| &inputs.keys)
-        .filter(|key| !key.name.starts_with(SERVICES))
-        .map(|key| &*key.value)
+    let keys = inputs.into_iter().flat_map(|inputs| &inputs.keys).filter(|key| !key.name.starts_with(SERVICES));
+    let secrets = inputs.into_iter().flat_map(|inputs| &inputs.secrets);
+    secrets.flat_map(|secret| secret.value.utf8_chunks().map(|chunk| chunk.valid())).chain(keys.map(|key| &*key.value))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::io;
 
 use cairn_model::io::{Launch, LaunchRequest, NamedPort, Rendered, lookup, port_variables, substitute, variable};
 use cairn_model::rules::package::ARTIFACT_DIR;
-use cairn_model::rules::secret::{Part, parts};
+use cairn_model::rules::secret::{Part, has_secrets, parts, parts_with_secrets};
 pub use cairn_model::rules::template::TEMPLATE_DIR;
 
 use crate::template;
@@ -46,14 +46,20 @@ pub fn resolve(
 /// The values of the variables that hold secrets. Nothing in a key's value is taken for a placeholder.
 fn compose_secrets(request: &LaunchRequest, variables: &[(String, String)]) -> Vec<(String, String)> {
     let (wanted, values) = (&request.options.secrets, &request.launch.secrets);
-    let value_of =
-        |key: &str| wanted.iter().zip(values).find(|(secret, _)| secret.key == key).map(|(_, it)| it.1.clone());
+    let value_of = |key: &str, name: &str| {
+        let found = wanted.iter().zip(values).find(|(secret, _)| secret.key == key && secret.name == name);
+        found.map(|(_, (_, value))| value.clone()).unwrap_or_default()
+    };
     let fill = |part| match part {
         Part::Text(text) => substitute(text, |name| lookup(variables, name)),
-        Part::Key(key) => value_of(key).unwrap_or_default(),
+        Part::Key(key) => value_of(key, ""),
+        Part::Secret(name) => value_of("", name),
     };
     let compose = |(at, (name, value)): (usize, &(String, String))| match wanted.get(at).map_or("", |it| &it.text) {
         "" => (name.clone(), value.clone()),
+        text if has_secrets(&request.options, name) => {
+            (name.clone(), parts_with_secrets(text).into_iter().map(fill).collect())
+        }
         text => (name.clone(), parts(text).into_iter().map(fill).collect()),
     };
     values.iter().enumerate().map(compose).collect()
@@ -67,8 +73,9 @@ mod tests {
 
     #[test]
     fn placeholders_are_filled_once_and_only_in_the_users_text() {
-        let text = r"pg://{key:/user}:{key:/password}@db:$PORT_DB/\{key:/no} {key: 1}";
-        let secret = |key: &str| Secret { variable: "URL".into(), key: key.into(), text: text.into() };
+        let text = r"pg://{key:/user}:{key:/password}@db:$PORT_DB/\{key:/no} {key: 1} {secret:a}";
+        let secret =
+            |key: &str| Secret { variable: "URL".into(), key: key.into(), text: text.into(), ..Default::default() };
         let var = |name: &str, value: &str| EnvVar { name: name.into(), value: value.into() };
         let options = TaskOptions {
             secrets: vec![secret("/user"), secret("/password")],
@@ -86,6 +93,9 @@ mod tests {
         let directories = Directories { volumes: "/v".into(), templates: "/t".into() };
         let launch = resolve(&request, vec![("db".into(), 5432)], &directories, &template::run_job).unwrap().0.launch;
         assert_eq!(lookup(&launch.env, "DIR").unwrap(), "/v/my-data/pg $HOME");
-        assert_eq!(lookup(&launch.secrets, "URL").unwrap(), "pg://ann:$PORT_DB{key:/user}@db:5432/{key:/no} {key: 1}");
+        assert_eq!(
+            lookup(&launch.secrets, "URL").unwrap(),
+            "pg://ann:$PORT_DB{key:/user}@db:5432/{key:/no} {key: 1} {secret:a}"
+        );
     }
 }

@@ -8,7 +8,7 @@ use cairn_model::io::{LaunchRequest, Launcher, Rendered};
 use cairn_model::limits::{RENDERED_BYTES_MAX, TROUBLE_BYTES_MAX};
 use cairn_model::proto::v1::EnvVar;
 use cairn_model::proto::v1::template::OnChange;
-use cairn_model::proto::v1::{Template, TemplateStatus};
+use cairn_model::proto::v1::{SecretValue, Template, TemplateStatus};
 use cairn_model::rules::{namespace, publish, task};
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::Rest;
@@ -39,6 +39,8 @@ struct Job {
     /// Only parses the templates.
     #[prost(bool, tag = "6")]
     is_check: bool,
+    #[prost(message, repeated, tag = "7")]
+    secrets: Vec<SecretValue>,
 }
 
 /// Runs an encoded job, and returns the texts or the first error as JSON. A template can exhaust the caller's stack,
@@ -52,7 +54,8 @@ pub fn run_job(job: &[u8]) -> io::Result<Vec<u8>> {
     let env: Vec<_> = job.env.into_iter().map(|it| (it.name, it.value)).collect();
     let texts = job.templates.iter().map(|template| match job.is_check {
         true => check_syntax(&template.name, &template.text).map(|_| String::new()),
-        false => render_one(template, &keys, (&job.namespace, &env), job.is_strict),
+        false if binary_file(template, &job.secrets).is_some() => Ok(String::new()),
+        false => render_one(template, &keys, &job.secrets, (&job.namespace, &env), job.is_strict),
     });
     let cut = |why: String| task::cut(&why, 2 * RENDERED_BYTES_MAX).to_owned();
     Ok(serde_json::to_vec(&texts.collect::<Result<Vec<_>, _>>().map_err(cut))?)
@@ -76,6 +79,7 @@ pub(crate) fn render(
     let job = Job {
         templates: request.options.templates.clone(),
         keys: inputs.keys,
+        secrets: inputs.secrets,
         is_check: false,
         env: env.iter().cloned().map(|(name, value)| EnvVar { name, value }).collect(),
         namespace: namespace::of(&request.launch.name).into(),
@@ -91,7 +95,9 @@ pub(crate) fn render(
     }
     let (mut rendered, mut signalled, mut fixed) = (Rendered::default(), Xxh3::new(), Xxh3::new());
     for (template, text) in job.templates.iter().zip(texts) {
-        let hash = xxh3_64(text.as_bytes()).to_be_bytes();
+        let binary = binary_file(template, &job.secrets);
+        rendered.binary.extend(binary.map(|bytes| (template.name.clone(), bytes.to_vec())));
+        let hash = xxh3_64(binary.unwrap_or(text.as_bytes())).to_be_bytes();
         match template.on_change() {
             OnChange::Restart => fixed.update(&hash),
             OnChange::Signal => signalled.update(&hash),
@@ -104,6 +110,14 @@ pub(crate) fn render(
     rendered.signalled_hash = signalled.digest();
     rendered.fixed_hash = fixed.digest();
     Ok(rendered)
+}
+
+/// The value of a binary secret, if the template consists of that alone. The engine handles only text.
+fn binary_file<'a>(template: &Template, secrets: &'a [SecretValue]) -> Option<&'a [u8]> {
+    let code: String = template.text.split_whitespace().collect();
+    let name = code.strip_prefix("{{secret(")?.strip_suffix(")}}")?.trim_matches(['"', '\'']);
+    let value = &secrets.iter().find(|secret| secret.name == name)?.value;
+    str::from_utf8(value).ok().is_none_or(|text| text.contains('\0')).then_some(value)
 }
 
 /// Has another process parse templates, and returns the first error. Without such a process, their worker finds it.
@@ -127,13 +141,15 @@ fn engine() -> Environment<'static> {
 pub fn check_syntax(name: &str, text: &str) -> Result<BTreeSet<String>, String> {
     let engine = engine();
     let template = engine.template_from_named_str(name, text).map_err(|error| error.to_string())?;
-    let is_known = |name: &str| ["env", "key", "service"].contains(&name) || engine.globals().any(|(it, _)| it == name);
+    let is_known =
+        |name: &str| ["env", "key", "secret", "service"].contains(&name) || engine.globals().any(|(it, _)| it == name);
     Ok(template.undeclared_variables(false).into_iter().filter(|name| !is_known(name)).collect())
 }
 
 fn render_one(
     template: &Template,
     keys: &Keys,
+    secrets: &[SecretValue],
     (within, env): (&str, &[(String, String)]),
     is_strict: bool,
 ) -> Result<String, String> {
@@ -147,6 +163,18 @@ fn render_one(
         _ if !listed.contains(&name) => Err(unlisted(format!("key({name:?})"))),
         Some(value) => Ok(Value::from(value.as_str())),
         None => default.first().cloned().ok_or_else(|| failed(format!("the key {name} does not exist"))),
+    });
+    let secrets = secrets.to_vec();
+    let listed = [&template.secrets[..], &template.optional_secrets].concat();
+    engine.add_function("secret", move |name: String, default: Rest<Value>| {
+        if !listed.contains(&name) {
+            return Err(unlisted(format!("secret({name:?})")));
+        }
+        let Some(secret) = secrets.iter().find(|secret| secret.name == name) else {
+            return default.first().cloned().ok_or_else(|| failed(format!("the secret {name} does not exist")));
+        };
+        let binary = |_| failed(format!("the secret {name} is binary, so it must be the whole template"));
+        str::from_utf8(&secret.value).map(Value::from).map_err(binary)
     });
     let (values, listed, within) = (keys.clone(), template.services.clone(), within.to_owned());
     engine.add_function("service", move |name: String| match listed.contains(&name) {
@@ -257,6 +285,7 @@ mod tests {
             keys: vec!["/a".into(), "/gone".into()],
             optional_keys: vec!["/b".into()],
             services: vec!["web".into()],
+            secrets: vec!["text".into(), "binary".into(), "gone".into()],
             ..Template::default()
         };
         let keys = [
@@ -265,12 +294,15 @@ mod tests {
             ("/services/web/2", r#"{"host":"h","port":80,"worker":1,"ports":{"admin":90}}"#),
         ];
         let keys = Arc::new(keys.into_iter().map(|(key, value)| (key.into(), value.into())).collect());
-        render_one(&template, &keys, (namespace::DEFAULT, &[("PORT_HTTP".into(), "8".into())]), true)
+        let secrets = [("text", &b"{{ 2 }}"[..]), ("binary", b"\xff")];
+        let secrets = secrets.map(|(name, value)| SecretValue { name: name.into(), value: value.into() });
+        render_one(&template, &keys, &secrets, (namespace::DEFAULT, &[("PORT_HTTP".into(), "8".into())]), true)
     }
 
     #[test]
     fn keys_services_and_variables_arrive_as_text() {
         assert_eq!(rendered("{{ key('/a') }} {{ key('/b', 5) }} {{ env.PORT_HTTP }}\n").unwrap(), "<{{ 1 }}> 5 8\n");
+        assert_eq!(rendered("{{ secret('text') }} {{ secret('gone', 3) }}").unwrap(), "{{ 2 }} 3");
         let listed = rendered("{% for it in service('web') %}{{ it.index }}={{ it.address }} {% endfor %}");
         assert_eq!(listed.unwrap(), "2=h:80 10=[::1]:81 ");
         assert_eq!(rendered("{% if key('/b', none) is none %}unset{% endif %}").unwrap(), "unset");
@@ -283,6 +315,8 @@ mod tests {
     fn mistakes_and_excess_are_errors() {
         for (text, why) in [
             ("{{ key('/gone') }}", "the key /gone does not exist"),
+            ("{{ secret('gone') }}", "the secret gone does not exist"),
+            ("a = {{ secret('binary') }}", "must be the whole template"),
             ("{{ key('/' ~ 'c') }}", "quoted text"),
             ("\nlisten {{ env.PORT_HTTPS }}\n", "page.html:2): {{ env.PORT_HTTPS }}"),
             ("{% for a in range(9999) %}{% for b in range(9999) %}{% endfor %}{% endfor %}", "fuel"),

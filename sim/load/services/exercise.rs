@@ -137,6 +137,10 @@ impl Exercises {
             }
             self.bring_up(Duration::ZERO).await?;
         }
+        if self.rng.chance(if self.cluster.plan.has_services { 400 } else { 100 }) {
+            self.name = "secrets".into();
+            self.rotate_secret().await?;
+        }
         if self.cluster.plan.has_packages {
             self.name = "packages".into();
             match self.rng.range(0, 3) {
@@ -369,7 +373,7 @@ impl Exercises {
             false => parts(&mut spec).2.secrets.push(Secret {
                 variable: "A".into(),
                 key: "/absent".into(),
-                text: String::new(),
+                ..Secret::default()
             }),
         }
         parts(&mut spec).0.update.get_or_insert_default().deadline_ms = 5_000;

@@ -5,6 +5,7 @@
 
 mod exercise;
 pub(super) mod packages;
+mod secrets;
 pub(super) mod specs;
 
 use std::sync::Arc;

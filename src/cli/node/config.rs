@@ -55,6 +55,8 @@ pub struct Config {
     pub client_ca: Option<PathBuf>,
     /// File with the cluster's token.
     pub token_file: Option<PathBuf>,
+    /// File with the keys that seal secrets.
+    pub sealing_key: Option<PathBuf>,
     /// Allow an address beyond this machine without TLS or without a token.
     pub insecure: Option<bool>,
     /// Shortest election timeout, in milliseconds.

@@ -1,9 +1,10 @@
-//! `cairn credentials`: creates the authority, the cluster's token and the nodes' certificates.
+//! `cairn credentials`: creates the authority, the cluster's token, the sealing key and the nodes' certificates.
 
 use std::path::{Path, PathBuf};
 
 use cairn_cli::units::whole;
-use cairn_cli::{Failure, say};
+use cairn_cli::{Failure, say, tell};
+use cairn_drivers::storage::sealing::AgeKeys;
 use cairn_model::error::{Context, Fault};
 use cairn_model::io::Tokens;
 use cairn_sys::access::read;
@@ -33,7 +34,7 @@ const AUTHORITY_DAYS: u64 = 3_650;
 const AUTHORITY: &str = "Cairn authority";
 
 impl Credentials {
-    /// Creates a certificate for the node, and first the authority and the token if the directory has none.
+    /// Creates a certificate for the node, and first the authority, the token and the sealing key if they are missing.
     pub fn run(&self) -> Result<(), Failure> {
         let at = |name: &str| self.dir.join(name);
         self.hosts.iter().try_for_each(|host| check_host(host))?;
@@ -50,7 +51,8 @@ impl Credentials {
         cairn_sys::make_dir(&self.dir).context(|| format!("make {}", self.dir.display()))?;
         let authority = self.authority()?;
         let token = at("token");
-        if token.exists() {
+        let has_token = token.exists();
+        if has_token {
             read(&token)?.parse::<Tokens>().context(|| format!("read {}", token.display()))?;
         } else {
             let mut bytes = [0; 32];
@@ -58,6 +60,13 @@ impl Credentials {
             io.rng.stream("token").fill(&mut bytes);
             let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
             write(&token, &format!("{hex}\n"), true)?;
+        }
+        let sealing_key = at("sealing-key");
+        if AgeKeys::create_file(&sealing_key).context(|| format!("write {}", sealing_key.display()))? {
+            say!("wrote {}", sealing_key.display());
+            if has_token {
+                tell!("warning: this sealing key is new; if your servers already have one, put that in its place");
+            }
         }
         params.distinguished_name.push(DnType::CommonName, first.as_str());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -78,6 +87,7 @@ impl Credentials {
             token.display()
         );
         say!("and give clients --tls-ca and --token-file. {} stays with you.", at("ca.key").display());
+        say!("Give servers also --sealing-key {}, and keep a copy: no backup has it.", sealing_key.display());
         Ok(())
     }
 

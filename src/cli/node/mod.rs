@@ -7,6 +7,7 @@ mod joining;
 mod objects;
 mod reload;
 mod remembered;
+mod sealing;
 mod serve;
 pub(super) mod start;
 pub(super) mod stopped;

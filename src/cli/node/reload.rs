@@ -1,4 +1,4 @@
-//! Reloads certificates, tokens and the log level when their files change, or on SIGHUP. An invalid file changes
+//! Reloads certificates, tokens, sealing keys and the log level when their files change, or on SIGHUP. An invalid file changes
 //! nothing.
 
 use std::path::PathBuf;
@@ -77,14 +77,14 @@ impl Reloader {
         });
     }
 
-    fn add(
+    pub(super) fn add(
         &mut self,
         name: &'static str,
         files: Vec<PathBuf>,
         load: impl FnMut() -> Result<(), Fault> + Send + 'static,
     ) {
         // A pipe can be read only once.
-        if files.iter().all(|file| file.is_file()) {
+        if files.iter().all(|file| file.is_file() || !file.exists()) {
             let seen = texts(&files);
             self.0.push(Setting { name, files, loaded: seen.clone(), seen, load: Box::new(load) });
         }

@@ -29,6 +29,7 @@ use super::joining::{self, Joining};
 use super::objects::Objects;
 use super::reload::Reloader;
 use super::remembered::Remembered;
+use super::sealing::Sealing;
 use super::stopped::{check_no_tasks, leave_watchdog};
 use super::traces::Traces;
 use crate::os;
@@ -49,6 +50,7 @@ pub struct Options {
     pub origin: Origin,
     pub access: Access,
     pub server_tls: Option<ServerTls>,
+    pub sealing: Sealing,
     pub insecure: bool,
     pub election_timeout: Duration,
     pub retention: Retention,
@@ -108,6 +110,7 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
         options.server_tls.as_ref().map(|server| reloader.tls(&options.access, server, host)).transpose()?.flatten();
     let tls = tls.or(options.joining.tls.clone());
     let tokens = reloader.tokens(&options.access)?.or(options.joining.tokens.clone());
+    let sealing_keys = options.sealing.keys(data_dir, &mut reloader).map_err(Failure::usage)?;
     if let Some(config) = &options.config {
         reloader.log_level(config.clone());
     }
@@ -144,6 +147,7 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
         .fold(NodeBuilder::new(io, options.listen), NodeBuilder::history)
         .connection_threads(options.threads)
         .program(program)
+        .sealing_keys(sealing_keys)
         .origin(options.origin)
         .election_timeout(options.election_timeout)
         .log_kept(options.retention)

@@ -33,6 +33,7 @@ use super::config::Config;
 use super::joining::Joining;
 use super::objects::Objects;
 use super::remembered::Remembered;
+use super::sealing::Sealing;
 use super::serve::{Options, serve};
 use super::traces::Traces;
 use crate::os;
@@ -217,6 +218,11 @@ pub struct Start {
     /// the certificate's common name is the user. Members still use the token.
     #[arg(long, env = "CAIRN_CLIENT_CA", value_name = "FILE")]
     client_ca: Option<PathBuf>,
+    /// File with the keys that seal secrets, the same on all servers; `cairn credentials` makes it
+    ///
+    /// It must be outside the data directory. The node rereads the file when it changes.
+    #[arg(long, env = "CAIRN_SEALING_KEY", value_name = "FILE")]
+    sealing_key: Option<PathBuf>,
     /// Listen beyond this machine without TLS or without a token: any client that reaches the port controls the cluster
     #[arg(long)]
     insecure: bool,
@@ -318,6 +324,11 @@ impl Dev {
             Some(dir) => dir,
             None => default_dir()?,
         };
+        let sealing = match default_dir() {
+            _ if self.fresh => Sealing::Temporary,
+            Ok(dir) => Sealing::OnDemand(dir.with_file_name("dev-sealing-key")),
+            Err(_) => Sealing::None,
+        };
         let options = Options {
             listen: self.listen,
             advertise: None,
@@ -335,6 +346,7 @@ impl Dev {
             origin: Origin::Bootstrap,
             access: Access::default(),
             server_tls: None,
+            sealing,
             insecure: false,
             election_timeout: ELECTION_TIMEOUT,
             retention: Retention::default(),
@@ -463,6 +475,7 @@ impl Start {
             span,
         )?);
         let client_ca = self.client_ca.or(config.client_ca);
+        let sealing_key = self.sealing_key.or(config.sealing_key);
         let given = Remembered {
             name: self.name,
             is_server: self.role.map(|role| role == Role::Server),
@@ -540,6 +553,9 @@ impl Start {
             Role::Server | Role::Both if standby && !matches!(origin, Origin::Join(_)) => {
                 return Err(Fault::new("standby requires join: give join, or leave out standby"));
             }
+            Role::Worker if sealing_key.is_some() => {
+                return Err(Fault::new("a worker must not have the sealing key: give sealing_key only to the servers"));
+            }
             Role::Worker if standby => {
                 return Err(Fault::new("a node with the role of a worker never votes: leave out standby"));
             }
@@ -595,6 +611,7 @@ impl Start {
             backups,
             access,
             server_tls,
+            sealing: sealing_key.map_or(Sealing::None, Sealing::File),
             retention: Retention { entries: log_entries, ..Retention::default() },
             role: role.into(),
             worker: WorkerConfig { capacity, features: offered.with_name(features)?, ..WorkerConfig::default() },

@@ -173,6 +173,7 @@ struct Checked {
     bytes: u64,
     version: String,
     executors: Vec<ExecutorRow>,
+    sealing_keys: Vec<String>,
     has_actors: bool,
     reuses_receipts: bool,
     blobs: Blobs,
@@ -227,6 +228,7 @@ fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
         bytes,
         version: head.version.clone(),
         executors: reader.executors().into(),
+        sealing_keys: reader.sealing_keys().into(),
         has_actors: reader.has_actors(),
         reuses_receipts: reader.reuses_receipts(),
         blobs: bundle.read_blobs(None).context(|| format!("read the blobs of {}", file.display()))?,
@@ -237,13 +239,14 @@ fn print(file: &Path, checked: &Checked, output: Output) {
     let Checked { cluster, revision, index, term, rows, bytes, version, executors, blobs, .. } = checked;
     let Blobs { count: blobs, bytes: blob_bytes, missing } = blobs;
     let executors: Vec<_> = executors.iter().map(|it| json!({ "name": it.name, "version": it.version })).collect();
-    let needs = checked.needs().map(|needs| format!("\nit needs {needs}")).unwrap_or_default();
+    let mut needs = checked.needs().map(|needs| format!("\nit needs {needs}")).unwrap_or_default();
+    needs.extend(checked.sealing_keys.iter().map(|key| format!("\nits secrets need the sealing key for {key}")));
     let with = if *blobs > 0 { format!(", and {blobs} blobs of {blob_bytes} bytes") } else { String::new() };
     let (file, cluster) = (file.display().to_string(), cluster.hex());
     let document = json!({
         "file": file, "cluster": cluster, "revision": revision, "index": index, "rows": rows, "bytes": bytes,
         "version": version, "executors": executors, "term": term, "blobs": blobs, "blob_bytes": blob_bytes,
-        "blobs_missing": missing,
+        "blobs_missing": missing, "sealing_keys": checked.sealing_keys,
     });
     let numbers = [revision, index, rows, bytes].map(u64::to_string);
     let row: Vec<_> = [file.clone(), cluster.clone()].into_iter().chain(numbers).chain([version.clone()]).collect();
@@ -311,6 +314,7 @@ impl Snapshot {
             },
             Self::Restore { source, data_dir, advertise, bump_revision, mark_compacted: _ } => {
                 let (identities, skipped) = (source.identities()?, bump_revision.unwrap_or(0));
+                let mut sealing = "";
                 // Nothing is written before the whole file is verified.
                 let (identity, revision, needs) = match source.verify(&identities)? {
                     Verified::Backup(checked) => {
@@ -320,6 +324,10 @@ impl Snapshot {
                         from.read_blobs(Some(data_dir)).context(what)?;
                         if skipped == 0 {
                             checked.warn_of_reuse();
+                        }
+                        for key in &checked.sealing_keys {
+                            sealing = " --sealing-key FILE";
+                            tell!("its secrets need the sealing key for {key}");
                         }
                         (identity, head.revision, checked.needs())
                     }
@@ -347,7 +355,7 @@ impl Snapshot {
                 };
                 let start = match needs {
                     Some(needs) => format!("a program that registers {needs}"),
-                    None => format!("cairn start --data-dir {dir} --listen {advertise}{more}"),
+                    None => format!("cairn start --data-dir {dir} --listen {advertise}{sealing}{more}"),
                 };
                 let words = format_args!(
                     "{dir} holds member {id} of the new cluster {cluster}, at revision {revision}\n\

@@ -1,4 +1,4 @@
-//! Commands that administer a cluster: members, workers, users, namespaces, tokens and alarms.
+//! Commands that administer a cluster: members, workers, users, namespaces, secrets, tokens and alarms.
 
 pub(crate) mod alarm;
 pub(crate) mod audit;
@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub(crate) mod debug;
 mod drain;
 pub(crate) mod namespace;
+pub(crate) mod secret;
 mod status;
 pub(crate) mod token;
 pub(crate) mod top;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::application::Stored;
 use super::load::{Project, label};
-use super::secrets::{self, Secrets};
+use super::secrets::{Prefixes, Secrets};
 use crate::{Connection, Failure, Output, job, output};
 
 pub(super) const POLL: Duration = Duration::from_millis(200);
@@ -65,8 +65,8 @@ impl Cluster {
         self.own().map(|(name, _)| name.clone()).filter(|name| !job_names(project).contains(name)).collect()
     }
 
-    pub(super) fn secrets_prefix(&self) -> String {
-        secrets::prefix(&self.namespace, &self.project)
+    pub(super) fn secrets_prefixes(&self) -> Prefixes {
+        Prefixes::new(&self.namespace, &self.project)
     }
 
     /// The volumes of the namespace's services, each with its job.
@@ -116,7 +116,7 @@ impl Cluster {
 
     /// `cairn compose down`.
     pub(super) async fn down(&self, deletes_volumes: bool, output: Output) -> Result<(), Failure> {
-        let secrets = Secrets::plan(&self.client, self.secrets_prefix(), &[]).await?;
+        let secrets = Secrets::plan(&self.client, self.secrets_prefixes(), &[]).await?;
         let jobs: Vec<String> = self.own().map(|(name, _)| name.clone()).collect();
         // Databases go last, so that their clients can finish.
         let (clients, stores): (Vec<_>, Vec<_>) =

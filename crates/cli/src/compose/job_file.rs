@@ -14,7 +14,7 @@ use super::service::Service;
 const FIRST: [&str; 5] = ["name", "project", "run", "count", "command"];
 const OF_SERVICES: [&str; 5] = ["count", "update", "exclusive", "health", "ports"];
 
-/// The text of a file in `dir`. `secrets` has the key of each secret.
+/// The text of a file in `dir`. `secrets` has the key or the sealed secret that holds each secret.
 pub(super) fn text(service: &Service, project: &str, dir: &Path, secrets: &BTreeMap<String, String>) -> String {
     let mut keys = service.keys.clone();
     keys["name"] = json!(service.job);
@@ -53,9 +53,12 @@ fn add_mounts(keys: &mut Value, service: &Service, dir: &Path, secrets: &BTreeMa
             }
             Mounted::File { text, owner, mode } => {
                 let of_key = |key: &String| format!("{{{{ key({}) }}}}", json!(key));
+                let of_sealed = |name: &String| format!("{{{{ secret({}) }}}}", json!(name));
                 let text = match text {
                     Text::Plain(text) => text.replace('{', "{{ '{' }}"),
                     Text::Key(key) => of_key(key),
+                    Text::Sealed(name) => of_sealed(name),
+                    Text::Secret { name, is_sealed: true, .. } => of_sealed(&secrets[name]),
                     Text::Secret { name, .. } => of_key(&secrets[name]),
                 };
                 keys["template"][&file] = json!({ "text": text, "owner": owner, "mode": format!("{mode:o}") });

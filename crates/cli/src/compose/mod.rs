@@ -133,9 +133,8 @@ fn parse(service: &Service, text: &str, dir: &Path) -> Result<Local, Fault> {
 fn convert(connection: &Connection, project: &Project, dir: &Path, builder: Builder) -> Result<(), Failure> {
     let mut services = services(project, builder)?;
     assign_volumes(&mut services, &Stored::default()).map_err(Failure::Refused)?;
-    let prefix = secrets::prefix(namespace(connection), &project.name);
-    let keys: BTreeMap<_, _> =
-        secrets::used(&services).into_keys().map(|it| (it.clone(), format!("{prefix}{it}/1"))).collect();
+    let used = secrets::Prefixes::new(namespace(connection), &project.name).used(&services);
+    let keys: BTreeMap<_, _> = used.into_iter().map(|(name, (start, _))| (name.clone(), format!("{start}1"))).collect();
     let mut files = Vec::new();
     for service in &services {
         let (path, text) =
@@ -172,7 +171,16 @@ fn convert(connection: &Connection, project: &Project, dir: &Path, builder: Buil
         }
         Output::Simple => paths.iter().for_each(|path| say!("{path}")),
         Output::Table => {
-            keys.iter().for_each(|(name, key)| say!("# first put the secret {name:?} into the key {key:?}"));
+            for (name, place) in &keys {
+                if secrets::is_key(place) {
+                    say!("# first put the secret {name:?} into the key {place:?}");
+                } else {
+                    say!(
+                        "# first, for the secret {name:?}: cairn secret set {place} -n {} --file FILE",
+                        namespace(connection)
+                    );
+                }
+            }
             let options = ["-n", namespace(connection)].into_iter().filter(|_| namespace(connection) != DEFAULT);
             let runs =
                 paths.iter().map(|path| ["cairn", "job", "run", path].into_iter().chain(options.clone()).collect());

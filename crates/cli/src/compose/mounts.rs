@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use cairn_drivers::source::has_contents;
 use cairn_drivers::storage::user_files;
-use cairn_model::limits::TEMPLATES_BYTES_MAX;
+use cairn_model::limits::{SECRET_BYTES_MAX, TEMPLATES_BYTES_MAX};
 use serde_json::{Value, json};
 
 use super::fields::Fields;
@@ -20,6 +21,8 @@ pub(super) struct Declared {
     volumes: BTreeSet<String>,
     secrets: BTreeMap<String, Content>,
     configs: BTreeMap<String, Content>,
+    /// Whether its secrets become sealed secrets, and not keys.
+    seals: bool,
 }
 
 enum Content {
@@ -27,6 +30,8 @@ enum Content {
     Text(String),
     /// An external one is this key of the store.
     Key(String),
+    /// Or this sealed secret.
+    Sealed(String),
     Missing(String),
 }
 
@@ -50,10 +55,12 @@ pub(super) enum Mounted {
 pub(super) enum Text {
     Plain(String),
     Key(String),
-    /// It is stored in a key, and never in a job.
+    Sealed(String),
+    /// It is stored in a key or a sealed secret, and never in a job.
     Secret {
         name: String,
-        value: String,
+        value: Bytes,
+        is_sealed: bool,
     },
 }
 
@@ -69,13 +76,14 @@ impl Declared {
             }
             volumes.insert(name);
         }
+        let seals = top.flag("x-cairn-seal-secrets").unwrap_or(false);
         let [secrets, configs] = ["secrets", "configs"].map(|kind| {
             top.tables(kind)
                 .into_iter()
-                .map(|(name, it)| (name.clone(), Content::take(kind, name, it, project)))
+                .map(|(name, it)| (name.clone(), Content::take(kind, name, it, project, seals)))
                 .collect()
         });
-        Self { volumes, secrets, configs }
+        Self { volumes, secrets, configs, seals }
     }
 
     /// Takes a service's mounts, by path. Of two at one path the later counts, as when files are merged.
@@ -104,11 +112,11 @@ impl Declared {
                 let source = entry.text("source").unwrap_or_default();
                 let target = Path::new(dir).join(entry.text("target").unwrap_or(source.clone()));
                 let missing = Content::Missing(format!("it is not declared under {kind} at the top"));
-                match declared
-                    .get(&source)
-                    .unwrap_or(&missing)
-                    .mount(&mut entry, (kind == "secrets").then_some(&source))
-                {
+                match declared.get(&source).unwrap_or(&missing).mount(
+                    &mut entry,
+                    (kind == "secrets").then_some(&source),
+                    self.seals,
+                ) {
                     Ok(what) => drop(add(&target, what)),
                     Err(why) => entry.error("source", format_args!("{source}: {why}")),
                 }
@@ -179,7 +187,7 @@ fn expand_volume(text: &str) -> Value {
 }
 
 impl Content {
-    fn take(kind: &str, name: String, mut fields: Fields<'_>, project: &Project) -> Self {
+    fn take(kind: &str, name: String, mut fields: Fields<'_>, project: &Project, seals: bool) -> Self {
         fields.ignore("labels", "jobs have no labels");
         fields.refuse("driver driver_opts template_driver", "use file, environment or external");
         let name = fields.text("name").unwrap_or(name);
@@ -190,23 +198,32 @@ impl Content {
                 None => Self::Missing(format!("the variable {variable} is not set")),
             },
             (None, None, Some(text), None | Some(false)) => Self::Text(text),
+            (None, None, None, Some(true)) if seals && kind == "secrets" => Self::Sealed(name),
             (None, None, None, Some(true)) => Self::Key(Path::new("/").join(kind).join(name).display().to_string()),
             _ => Self::Missing("give it one of file, environment, content and external".into()),
         }
     }
 
-    fn mount(&self, entry: &mut Fields<'_>, secret: Option<&String>) -> Result<Mounted, String> {
+    fn mount(&self, entry: &mut Fields<'_>, secret: Option<&String>, is_sealed: bool) -> Result<Mounted, String> {
         let ids = [entry.number("uid"), entry.number("gid")];
         let owner = (ids != [None; 2]).then(|| format!("{}:{}", ids[0].unwrap_or(0), ids[1].unwrap_or(0)));
         let mode = take_mode(entry);
         let of = |value: String| {
-            secret.map_or(Text::Plain(value.clone()), |name| Text::Secret { name: name.clone(), value })
+            secret.map_or(Text::Plain(value.clone()), |name| Text::Secret {
+                name: name.clone(),
+                value: value.into(),
+                is_sealed,
+            })
         };
         let text = match self {
             Self::File(path) if secret.is_none() && owner.is_none() && mode.is_none() && path.exists() => {
                 return Ok(Mounted::Shipped(path.clone()));
             }
+            Self::File(path) if is_sealed && let Some(name) = secret => {
+                Text::Secret { name: name.clone(), value: read_bytes(path, SECRET_BYTES_MAX)?.into(), is_sealed }
+            }
             Self::File(path) => of(read_exactly(path)?),
+            Self::Sealed(name) => Text::Sealed(name.clone()),
             Self::Text(text) => of(text.clone()),
             Self::Key(key) => Text::Key(key.clone()),
             Self::Missing(why) => return Err(why.clone()),
@@ -223,10 +240,15 @@ fn take_mode(fields: &mut Fields<'_>) -> Option<u32> {
 
 /// A file's text with its own line ends and byte-order mark.
 fn read_exactly(path: &Path) -> Result<String, String> {
+    String::from_utf8(read_bytes(path, TEMPLATES_BYTES_MAX)?)
+        .map_err(|_| format!("{} is not UTF-8 text", path.display()))
+}
+
+fn read_bytes(path: &Path, bytes_max: usize) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
-    let read =
-        user_files::open(path).and_then(|file| file.take(TEMPLATES_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
-    let is_short = read.map_err(|error| error.to_string())? <= TEMPLATES_BYTES_MAX;
-    let wrong = || format!("{} is not UTF-8 text of at most {TEMPLATES_BYTES_MAX} bytes", path.display());
-    String::from_utf8(bytes).ok().filter(|_| is_short).ok_or_else(wrong)
+    let read = user_files::open(path).and_then(|file| file.take(bytes_max as u64 + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| error.to_string())? > bytes_max {
+        return Err(format!("{} has more than {bytes_max} bytes", path.display()));
+    }
+    Ok(bytes)
 }

@@ -1,70 +1,109 @@
-//! Keeps a project's secrets in keys. Each value has a key of its own, so a changed secret is an update that can be rolled back.
+//! Keeps a project's secrets in keys, or in sealed secrets. Each value has a place of its own, so a changed secret is an
+//! update that can be rolled back.
+//!
+//! | place | name |
+//! |---|---|
+//! | a key | `/secrets/compose/NAMESPACE/PROJECT/SECRET/NUMBER` |
+//! | a sealed secret | `compose.PROJECT.SECRET.NUMBER` |
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use cairn_model::error::{AuthReject, Reject};
 use cairn_model::ids::Revision;
+use cairn_model::rules::namespace;
 use cairn_sdk::client::{Client, ClientError};
 
 use super::mounts::{Mounted, Text};
 use super::service::Service;
 use crate::Failure;
 
-pub(super) fn prefix(namespace: &str, project: &str) -> String {
-    format!("/secrets/compose/{namespace}/{project}/")
+const SEAL: &str = "`x-cairn-seal-secrets: true`";
+
+/// How the places of a project's secrets begin.
+#[derive(Default)]
+pub(super) struct Prefixes {
+    keys: String,
+    sealed: String,
 }
 
-/// The values of the secrets that services use, by name.
-pub(super) fn used(services: &[Service]) -> BTreeMap<&String, &String> {
+impl Prefixes {
+    pub(super) fn new(namespace: &str, project: &str) -> Self {
+        Self { keys: format!("/secrets/compose/{namespace}/{project}/"), sealed: format!("compose.{project}.") }
+    }
+
+    /// For each secret that services use: its place without the number, and its value.
+    pub(super) fn used<'a>(&self, services: &'a [Service]) -> BTreeMap<&'a String, (String, &'a Bytes)> {
+        let mut used = BTreeMap::new();
+        for text in texts(services) {
+            if let Text::Secret { name, value, is_sealed } = text {
+                let start =
+                    if *is_sealed { format!("{}{name}.", self.sealed) } else { format!("{}{name}/", self.keys) };
+                used.insert(name, (start, value));
+            }
+        }
+        used
+    }
+}
+
+pub(super) fn is_key(place: &str) -> bool {
+    place.starts_with('/')
+}
+
+fn texts(services: &[Service]) -> impl Iterator<Item = &Text> {
     let mounts = services.iter().flat_map(|service| service.mounts.values());
-    mounts
-        .filter_map(|it| {
-            if let Mounted::File { text: Text::Secret { name, value }, .. } = it { Some((name, value)) } else { None }
-        })
-        .collect()
+    mounts.filter_map(|mounted| if let Mounted::File { text, .. } = mounted { Some(text) } else { None })
 }
 
 #[derive(Default)]
 pub(super) struct Secrets {
-    prefix: String,
-    /// The key of each secret.
-    pub(super) keys: BTreeMap<String, String>,
-    /// The keys that do not exist yet, with their values.
-    new: BTreeMap<String, String>,
-    /// The keys of other values.
+    prefixes: Prefixes,
+    /// The place of each secret.
+    pub(super) places: BTreeMap<String, String>,
+    /// The places that do not exist yet, with their values.
+    new: BTreeMap<String, Bytes>,
+    /// The places of other values.
     old: BTreeSet<String>,
 }
 
 impl Secrets {
-    /// Chooses the keys, and changes nothing.
-    pub(super) async fn plan(client: &Client, prefix: String, services: &[Service]) -> Result<Self, Failure> {
-        let (mut secrets, used) = (Self { prefix, ..Self::default() }, used(services));
-        let stored = match client.list(&secrets.prefix).await {
-            Err(ClientError::Rejected(Reject::Auth(AuthReject::Denied))) if used.is_empty() => Vec::new(),
-            stored => stored.map_err(|error| secrets.explain(error))?,
+    /// Chooses the places, and changes nothing.
+    pub(super) async fn plan(client: &Client, prefixes: Prefixes, services: &[Service]) -> Result<Self, Failure> {
+        let used = prefixes.used(services);
+        let mut secrets = Self { prefixes, ..Self::default() };
+        let needs_keys = used.values().any(|(start, _)| is_key(start));
+        let keys = match client.list(&secrets.prefixes.keys).await {
+            Err(ClientError::Rejected(Reject::Auth(AuthReject::Denied))) if !needs_keys => Vec::new(),
+            keys => keys.map_err(|error| secrets.explain(error))?,
         };
-        let stored: BTreeMap<String, _> =
-            stored.into_iter().map(|it| (String::from_utf8_lossy(&it.key).into(), it.value)).collect();
-        secrets.old = stored.keys().cloned().collect();
-        for mounted in services.iter().flat_map(|service| service.mounts.values()) {
-            if let Mounted::File { text: Text::Key(key), .. } = mounted
-                && client.get(key).await.is_ok_and(|row| row.is_none())
-            {
-                return Err(Failure::Refused(format!(
-                    "an external secret or config is missing; first: cairn kv put {key} VALUE"
-                )));
+        let keys: BTreeMap<String, Bytes> =
+            keys.into_iter().map(|it| (String::from_utf8_lossy(&it.key).into(), it.value)).collect();
+        let sealed: BTreeSet<String> =
+            client.list_secrets().await?.iter().map(|row| namespace::split(&row.name).1.into()).collect();
+        check_external(client, services, &sealed).await?;
+        let own = sealed.into_iter().filter(|name| name.starts_with(&secrets.prefixes.sealed));
+        secrets.old = keys.keys().cloned().chain(own).collect();
+
+        for (name, (start, value)) in used {
+            let mut last = 0;
+            let mut same = None;
+            for place in &secrets.old {
+                let Some(Ok(number)) = place.strip_prefix(&start).map(str::parse::<u32>) else { continue };
+                last = last.max(number);
+                let is_same = match keys.get(place) {
+                    Some(stored) => stored == value,
+                    None => client.is_secret(place, value.clone()).await?,
+                };
+                if is_same {
+                    same = Some(place.clone());
+                    break;
+                }
             }
-        }
-        for (name, value) in used {
-            let start = format!("{}{name}/", secrets.prefix);
-            let same =
-                stored.iter().find(|(key, it)| key.starts_with(&start) && **it == *value).map(|(key, _)| key.clone());
-            let last = stored.keys().filter_map(|key| key.strip_prefix(&start)?.parse::<u32>().ok()).max().unwrap_or(0);
-            let key = same.unwrap_or_else(|| format!("{start}{}", u64::from(last) + 1));
-            if !secrets.old.remove(&key) {
-                secrets.new.insert(key.clone(), value.clone());
+            let place = same.unwrap_or_else(|| format!("{start}{}", u64::from(last) + 1));
+            if !secrets.old.remove(&place) {
+                secrets.new.insert(place.clone(), value.clone());
             }
-            secrets.keys.insert(name.clone(), key);
+            secrets.places.insert(name.clone(), place);
         }
         Ok(secrets)
     }
@@ -72,16 +111,25 @@ impl Secrets {
     fn explain(&self, error: ClientError) -> Failure {
         match error {
             ClientError::Rejected(Reject::Auth(AuthReject::Denied)) => Failure::Refused(format!(
-                "the project's secrets need permission to read and write the keys under {}",
-                self.prefix
+                "the project's secrets need permission to read and write the keys under {}, or {SEAL} at the top of its file",
+                self.prefixes.keys
             )),
             error => error.into(),
         }
     }
 
     pub(super) async fn store(&self, client: &Client) -> Result<(), Failure> {
-        for (key, value) in &self.new {
-            client.put(key, value.clone(), Some(Revision(0))).await.map_err(|error| self.explain(error))?;
+        if self.new.keys().any(|place| is_key(place)) {
+            tell!(
+                "warning: the servers store the project's secrets as plain text; to seal them, write {SEAL} at the top"
+            );
+        }
+        for (place, value) in &self.new {
+            if is_key(place) {
+                client.put(place, value.clone(), Some(Revision(0))).await.map_err(|error| self.explain(error))?;
+            } else {
+                client.set_secret(place, value.clone()).await?;
+            }
         }
         Ok(())
     }
@@ -91,11 +139,31 @@ impl Secrets {
         for job in jobs {
             let specs = client.get_job(job).await?.versions.into_iter().flat_map(|version| version.spec);
             let templates = specs.flat_map(|spec| spec.steps).flat_map(|step| step.options).flat_map(|it| it.templates);
-            self.old = &self.old - &templates.flat_map(|template| template.keys).collect();
+            self.old = &self.old - &templates.flat_map(|template| [template.keys, template.secrets].concat()).collect();
         }
-        for key in &self.old {
-            client.delete(key, None).await.map_err(|error| self.explain(error))?;
+        for place in &self.old {
+            if is_key(place) {
+                client.delete(place, None).await.map_err(|error| self.explain(error))?;
+                continue;
+            }
+            match client.delete_secret(place, false).await {
+                // A job outside the project may use it.
+                Ok(()) | Err(ClientError::Rejected(Reject::Conflict(_) | Reject::NotFound(_))) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         Ok(())
     }
+}
+
+async fn check_external(client: &Client, services: &[Service], sealed: &BTreeSet<String>) -> Result<(), Failure> {
+    for text in texts(services) {
+        let remedy = match text {
+            Text::Key(key) if client.get(key).await.is_ok_and(|row| row.is_none()) => format!("kv put {key} VALUE"),
+            Text::Sealed(name) if !sealed.contains(name) => format!("secret set {}", client.qualified(name)),
+            _ => continue,
+        };
+        return Err(Failure::Refused(format!("an external secret or config is missing; first: cairn {remedy}")));
+    }
+    Ok(())
 }

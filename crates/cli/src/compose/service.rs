@@ -168,7 +168,10 @@ fn take_environment(service: &mut Fields<'_>, project: &Project) -> Value {
         .into_iter()
         .map(|(name, value)| (name, Some(value)))
         .chain(take_variables(service.table("environment"), project));
-    all.map(|(name, value)| (name, value.map(|text| text.replace("{key:", "\\{key:")))).collect()
+    all.map(|(name, value)| {
+        (name, value.map(|text| text.replace("{key:", "\\{key:").replace("{secret:", "\\{secret:")))
+    })
+    .collect()
 }
 
 fn take_build(mut build: Fields<'_>, project: &Project) -> Vec<String> {

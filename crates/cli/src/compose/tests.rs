@@ -99,7 +99,7 @@ fn the_paths_of_an_extended_service_start_at_its_file() {
 
 #[test]
 fn placeholders_of_job_files_stay_text() {
-    let text = r"{key:/a} \{key:/a} {var:b} \{var:b} {var: c}";
+    let text = r"{key:/a} \{key:/a} {secret:a} \{secret:a} {var:b} \{var:b} {var: c}";
     let file = json!({
         "services": { "web": { "image": "a", "environment": { "A": text }, "configs": ["c"] } },
         "configs": { "c": { "content": "{{ key('/a') }} {% endraw %}" } },

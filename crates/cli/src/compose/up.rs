@@ -37,8 +37,8 @@ pub(super) async fn up(
     assign_volumes(&mut services, &stored).map_err(Failure::Refused)?;
     let orphans = cluster.orphans(project);
     check_neighbours(&cluster, &services, &stored, &orphans, removes_orphans)?;
-    let secrets = Secrets::plan(client, cluster.secrets_prefix(), &services).await?;
-    let read = |it| parse(it, &job_file::text(it, &project.name, &project.dir, &secrets.keys), &project.dir);
+    let secrets = Secrets::plan(client, cluster.secrets_prefixes(), &services).await?;
+    let read = |it| parse(it, &job_file::text(it, &project.name, &project.dir, &secrets.places), &project.dir);
     let files = services.iter().map(read).collect::<Result<Vec<_>, _>>()?;
     for service in &services {
         if let Some((builder, arguments)) = builder.zip(service.build.as_ref()) {

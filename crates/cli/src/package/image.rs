@@ -248,6 +248,12 @@ async fn reference(written: &ImageFile, client: &Client) -> Result<Reference, Fa
     let architecture = architecture.ok_or_else(wrong)?;
     let mut login = None;
     if let Some(text) = &written.credentials {
+        if text.starts_with("{secret:") {
+            return Err(Failure::usage(
+                "image.credentials: this command pulls the image, and no user can read a secret. Leave credentials out and \
+                 run `docker login` on this machine, or write a key",
+            ));
+        }
         // What is written here instead of a key may be the password, so no error repeats it.
         let key = text.strip_prefix("{key:").and_then(|rest| rest.strip_suffix('}'));
         let key =

@@ -186,6 +186,9 @@ impl Spec {
         for (name, _) in self.env.iter().filter(|(_, value)| value.contains("{key:")) {
             tell!("warning: --env {name} keeps {{key:…}} as text; only the env of a task or job file reads keys");
         }
+        for (name, _) in self.env.iter().filter(|(_, value)| value.contains("{secret:")) {
+            tell!("warning: --env {name} keeps {{secret:…}} as text; only the env of a task or job file reads secrets");
+        }
         let env: BTreeMap<_, _> = file.env.into_iter().map(|it| (it.name, it.value)).chain(self.env.clone()).collect();
         let reserved = file.resources.unwrap_or_default();
         Ok(TaskSpec {

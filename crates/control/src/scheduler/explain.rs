@@ -11,7 +11,6 @@ use cairn_model::proto::v1::{
     Choice, GetTaskReply, Head, JobSpec, JobStep, PlannedTask, Task, TaskPhase, TaskSpec, Victim, Worker, WorkerAnswer,
 };
 use cairn_model::time::ClusterTime;
-use cairn_state::kv::Store;
 use cairn_state::table::View;
 use cairn_state::{scheduling, secret, service, task, volume, worker};
 
@@ -46,8 +45,8 @@ fn waits_for(head: &Head, rows: &View, scene: &Scene<'_>, task: &Task, lacks: St
     let claim = scene.worker(claimed_on).and_then(|worker| worker.holds.iter().find(|hold| hold.task == task.id));
     Ok(if let Some(other) = service::predecessor(rows, task)? {
         format!("its predecessor, task {}, has not ended", other.id)
-    } else if let Some(key) = secret::missing(&Store::of(head, rows), task)? {
-        format!("the key {key} does not exist")
+    } else if let Some(why) = secret::awaited(head, rows, task)? {
+        why
     } else if let Some(cause) = volume::waits_for(task) {
         cause.into()
     } else if task.not_before_ms > head.cluster_time_ms {

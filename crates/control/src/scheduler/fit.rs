@@ -172,6 +172,8 @@ pub(crate) enum Obstacle {
     Kept(u64),
     /// The worker's disk has too little space left.
     DiskFull,
+    /// The worker's server cannot open all secrets.
+    SealingKey,
 }
 
 impl fmt::Display for Obstacle {
@@ -187,6 +189,7 @@ impl fmt::Display for Obstacle {
             Self::Counted { name, by } => write!(f, "{name} short by {by}"),
             Self::Kept(task) => write!(f, "its room is kept for task {task}"),
             Self::DiskFull => f.write_str("its disk is full"),
+            Self::SealingKey => f.write_str("its server lacks a sealing key"),
         }
     }
 }
@@ -220,6 +223,7 @@ impl Obstacle {
             Self::Counted { name, .. } => format!("ask for less {name}, or stop something on worker {worker}"),
             Self::Kept(task) => format!("wait until task {task} has run, or use a priority above that task's"),
             Self::DiskFull => format!("free space in the data directory of worker {worker}"),
+            Self::SealingKey => "install the key that `cairn cluster status` names".into(),
         }
     }
 
@@ -269,6 +273,7 @@ pub(super) fn refusal(task: &Task, worker: &Worker, now: ClusterTime) -> Option<
         _ if !takes(worker, task, now) => Some(Obstacle::Unfit(Unfit::Offline)),
         // Its instances are being replaced.
         _ if task.instance.is_some() && now >= silent_from(worker) => Some(Obstacle::Unfit(Unfit::Offline)),
+        _ if worker.lacks_sealing_key && cairn_model::rules::task::uses_secrets(task) => Some(Obstacle::SealingKey),
         // A task that can run nowhere else may be the one that frees the space.
         _ => {
             mismatch(task, worker).or((worker.is_disk_full && pinned_to(task).is_none()).then_some(Obstacle::DiskFull))

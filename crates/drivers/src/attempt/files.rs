@@ -28,12 +28,17 @@ pub(crate) fn set_access(dir: &Path, name: &str, access: &Access) -> io::Result<
 }
 
 pub(crate) fn create(dir: &Path, rendered: &Rendered) -> io::Result<()> {
-    rendered.fixed.iter().chain(&rendered.replaceable).try_for_each(|(name, text)| write(dir, name, text))?;
+    rendered
+        .fixed
+        .iter()
+        .chain(&rendered.replaceable)
+        .try_for_each(|file| write(dir, &file.0, rendered.contents(file)))?;
     fs::write(dir.join(HASH), encode_number(rendered.signalled_hash))
 }
 
 pub(crate) fn replace(dir: &Path, rendered: &Rendered) -> io::Result<()> {
-    for (name, text) in &rendered.replaceable {
+    for file @ (name, _) in &rendered.replaceable {
+        let text = rendered.contents(file);
         // A program that watches a file must not be woken for another's change.
         if fs::read_to_string(mark(dir, name)).ok() != Some(hash(text)) {
             write(dir, name, text)?;
@@ -58,15 +63,15 @@ pub(crate) fn read_hash(dir: &Path) -> Option<u64> {
     decode_number(&fs::read_to_string(dir.join(HASH)).ok()?)
 }
 
-fn hash(text: &str) -> String {
-    xxhash_rust::xxh3::xxh3_64(text.as_bytes()).to_string()
+fn hash(text: impl AsRef<[u8]>) -> String {
+    xxhash_rust::xxh3::xxh3_64(text.as_ref()).to_string()
 }
 
 /// Writes a file. By default only the owner of the working directory can read it: it may hold secrets.
-pub(crate) fn write(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+pub(crate) fn write(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
     let work = fs::metadata(dir.join(WORK))?;
     let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(NEXT))?;
-    file.write_all(text.as_bytes())?;
+    file.write_all(text.as_ref())?;
     let access = fs::read(dir.join(format!("access-{name}"))).ok();
     let Access { owner, mode } = access.map(|json| serde_json::from_slice(&json)).transpose()?.unwrap_or_default();
     if owner.is_some() || work.uid() != file.metadata()?.uid() {

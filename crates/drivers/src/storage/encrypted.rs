@@ -74,11 +74,14 @@ impl<T: Send + 'static> Encrypting<T> {
 /// Reads the private keys in a file of age-keygen's. An error never quotes a line.
 pub fn identities(path: &Path) -> io::Result<Vec<Identity>> {
     let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
-    let text = read_text(path)?;
+    let text = read_text(path)?.replace("\r\n", "\n").replace('\r', "\n");
     let lines = text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
     let parse = |(line, number): (&str, u32)| {
-        line.parse()
-            .map_err(|_| invalid(format!("line {number} is not a private key, which begins with AGE-SECRET-KEY-1")))
+        line.parse().map_err(|_| {
+            invalid(format!(
+                "line {number} is not a private key, which begins with AGE-SECRET-KEY-1 and has a line to itself"
+            ))
+        })
     };
     let keys: Vec<Identity> = lines.map(parse).collect::<Result<_, _>>()?;
     if keys.is_empty() { Err(invalid("it has no private key; age-keygen makes one".into())) } else { Ok(keys) }

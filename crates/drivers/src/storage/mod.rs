@@ -13,6 +13,7 @@ pub(crate) mod prepared;
 pub(crate) mod raw;
 pub(crate) mod removal;
 pub(crate) mod scratch;
+pub mod sealing;
 mod sizes;
 pub mod tree;
 mod uncached;

@@ -6,7 +6,7 @@ use cairn_model::error::Fault;
 use cairn_model::io::{substitute, variable};
 use cairn_model::limits::JOB_SPEC_BYTES_MAX;
 use cairn_model::proto::v1::{EnvVar, Secret, TaskOptions, Template};
-use cairn_model::rules::secret::{Part, parts};
+use cairn_model::rules::secret::{Part, SECRET_OPEN, SECRET_OPEN_ESCAPED, check_name, parts_with_secrets};
 use cairn_model::rules::template::TEMPLATE_DIR;
 use serde_json::Value;
 use toml::de::{DeTable, DeValue};
@@ -37,7 +37,7 @@ pub(super) fn text(origin: &dyn Origin, name: &str, value: &Value) -> Result<Str
     Ok(text)
 }
 
-/// Takes the variables out of an environment whose values contain those of keys: `{key:/secrets/db}`.
+/// Takes the variables out of an environment whose values contain those of keys or secrets: `{key:/db}`, `{secret:db}`.
 pub(super) fn take_secrets(origin: &dyn Origin, env: &mut BTreeMap<String, Value>) -> Result<Vec<Secret>, Fault> {
     let mut secrets = Vec::new();
     for (variable, value) in std::mem::take(env) {
@@ -45,38 +45,55 @@ pub(super) fn take_secrets(origin: &dyn Origin, env: &mut BTreeMap<String, Value
             env.insert(variable, value);
             continue;
         };
-        let parts = parts(text);
         // A key that is the whole value may have any name.
         let whole = text.strip_prefix("{key:").and_then(|rest| rest.strip_suffix('}'));
         if let Some(key) = whole.filter(|key| !key.is_empty() && !key.contains('}')) {
-            secrets.push(Secret { variable, key: key.into(), text: String::new() });
+            secrets.push(Secret { variable, key: key.into(), ..Secret::default() });
             continue;
         }
-        let (mut keys, mut plain) = (Vec::new(), String::new());
-        for part in parts {
-            match part {
-                // Each key is stored with the whole text.
-                Part::Key(_) if keys.len() * text.len() > JOB_SPEC_BYTES_MAX => {
-                    let why = format!("its keys times its length may be at most {JOB_SPEC_BYTES_MAX}");
-                    return Err(Fault::new(format!("env.{variable}: {why}")));
-                }
-                Part::Key(key) if !keys.contains(&key) => keys.push(key),
-                Part::Key(_) => {}
-                Part::Text(text) => plain += text,
+        let mut placeholders = Vec::new();
+        let mut plain = String::new();
+        for part in parts_with_secrets(text) {
+            if let Part::Text(text) = part {
+                plain += text;
+            } else if placeholders.len() * text.len() > JOB_SPEC_BYTES_MAX {
+                // Each placeholder is stored with the whole text.
+                let why = format!("its keys times its length may be at most {JOB_SPEC_BYTES_MAX}");
+                return Err(Fault::new(format!("env.{variable}: {why}")));
+            } else if !placeholders.contains(&part) {
+                placeholders.push(part);
             }
         }
-        if text.starts_with("{key:") && keys.is_empty() {
+        if text.starts_with("{key:") && placeholders.is_empty() {
             return Err(Fault::new(format!("env.{variable}: {text:?}; write a key as in \"{{key:/secrets/db}}\"")));
         }
         if plain.matches("{key:").count() > text.matches("\\{key:").count() {
             origin.warn(format!("env.{variable} has {{key: without a key's name and }}, which stays as it is"));
         }
-        secrets.extend(keys.iter().map(|key| Secret {
-            variable: variable.clone(),
-            key: (*key).into(),
-            text: text.into(),
-        }));
-        env.extend(keys.is_empty().then_some((variable, plain.into())));
+        if plain.matches(SECRET_OPEN).count() > text.matches(SECRET_OPEN_ESCAPED).count() {
+            // A name such as /secrets/db or shop:db is a mistake, and the program would take it for its password.
+            let whole = text.strip_prefix(SECRET_OPEN).and_then(|rest| rest.strip_suffix('}'));
+            if let Some(Err(why)) = whole.filter(|name| !name.contains([' ', '"', '\'', ',', '}'])).map(check_name) {
+                return Err(Fault::new(format!(
+                    "env.{variable}: {why}. A job reads only the secrets of its own namespace"
+                )));
+            }
+            origin.warn(format!(
+                "env.{variable} has {{secret: after a $, or without a name and }}, which stays as it is"
+            ));
+        }
+        // A worker looks for secrets, and for their escapes, only in a text that has one.
+        let has_secrets = placeholders.iter().any(|part| matches!(part, Part::Secret(_)));
+        let text = if has_secrets { text.to_owned() } else { text.replace(SECRET_OPEN_ESCAPED, SECRET_OPEN) };
+        for part in &placeholders {
+            let entry = Secret { variable: variable.clone(), text: text.clone(), ..Secret::default() };
+            match *part {
+                Part::Key(key) => secrets.push(Secret { key: key.into(), ..entry }),
+                Part::Secret(name) => secrets.push(Secret { name: name.into(), ..entry }),
+                Part::Text(_) => {}
+            }
+        }
+        env.extend(placeholders.is_empty().then_some((variable, plain.into())));
     }
     Ok(secrets)
 }
@@ -88,15 +105,21 @@ pub(super) fn warn_of_placeholders(
     env: &[EnvVar],
     options: Option<&TaskOptions>,
 ) {
-    let has_key = |word: &&String| parts(word).iter().any(|part| matches!(part, Part::Key(_)));
-    if let Some(word) = command.iter().find(has_key) {
+    let kind_in = |text: &str| {
+        parts_with_secrets(text).iter().find_map(|part| match part {
+            Part::Key(_) => Some("key"),
+            Part::Secret(_) => Some("secret"),
+            Part::Text(_) => None,
+        })
+    };
+    if let Some((word, kind)) = command.iter().find_map(|word| Some((word, kind_in(word)?))) {
         origin.warn(format!(
-            "{word:?} stays as it is: keys are filled in only in env, where other users cannot see them"
+            "{word:?} stays as it is: {kind}s are filled in only in env, where other users cannot see them"
         ));
     }
     let Some(options) = options else { return };
-    if let Some(template) = options.templates.iter().find(|template| has_key(&&template.text)) {
-        origin.warn(format!("{{key:…}} stays as it is in the template {}: write {{{{ key(\"…\") }}}}", template.name));
+    if let Some((name, kind)) = options.templates.iter().find_map(|it| Some((&it.name, kind_in(&it.text)?))) {
+        origin.warn(format!("{{{kind}:…}} stays as it is in the template {name}: write {{{{ {kind}(\"…\") }}}}"));
     }
     let ports = options.ports.iter().map(|port| variable("PORT", &port.name));
     let mut known: Vec<String> = ports.chain(options.volumes.iter().map(|name| variable("VOLUME", name))).collect();

@@ -9,6 +9,7 @@ use cairn_model::proto::v1::{
     TaskOptions, TaskSpec, Template, Update, Wasm,
 };
 use cairn_model::rules::namespace;
+use cairn_model::rules::secret::{SECRET_OPEN, SECRET_OPEN_ESCAPED, has_secrets};
 use toml::{Table, Value};
 
 use super::vars::escape;
@@ -147,12 +148,17 @@ fn of_step(JobStep { name: _, task, after, when_failed, options, workflow }: Job
 fn of_task(task: TaskSpec, options: &TaskOptions) -> Keys {
     let TaskSpec { name, command, env, resources, features, timeout_ms, retries, kill_grace_ms } = task;
     let reserved = resources.unwrap_or_default();
-    let plain = env.into_iter().map(|it| (it.name, it.value.replace("{key:", "\\{key:")));
-    let secrets = options
-        .secrets
-        .iter()
-        .cloned()
-        .map(|it| (it.variable, if it.text.is_empty() { format!("{{key:{}}}", it.key) } else { it.text }));
+    let escaped = |text: &str| text.replace(SECRET_OPEN, SECRET_OPEN_ESCAPED);
+    let plain = env.into_iter().map(|it| (it.name, escaped(&it.value).replace("{key:", "\\{key:")));
+    let secrets = options.secrets.iter().map(|it| {
+        let text = match (it.text.is_empty(), has_secrets(options, &it.variable)) {
+            (true, true) => format!("{{secret:{}}}", it.name),
+            (true, false) => format!("{{key:{}}}", it.key),
+            (false, true) => it.text.clone(),
+            (false, false) => escaped(&it.text),
+        };
+        (it.variable.clone(), text)
+    });
     keys()
         .set("name", name)
         .set("command", Vec::from_iter(command.into_iter().skip(options.wasm().is_some().into())))
@@ -250,7 +256,19 @@ fn of_health(check: HealthCheck) -> Keys {
 
 fn of_template(template: Template) -> (String, Value) {
     let ignores_changes = template.on_change() == OnChange::Nothing;
-    let Template { name, text, on_change: _, signal, keys: _, optional_keys: _, services: _, owner, mode } = template;
+    let Template {
+        name,
+        text,
+        on_change: _,
+        signal,
+        keys: _,
+        optional_keys: _,
+        services: _,
+        secrets: _,
+        optional_secrets: _,
+        owner,
+        mode,
+    } = template;
     let template = keys()
         .some("text", Some(text))
         .set("on_change", if ignores_changes { "none".into() } else { signal })

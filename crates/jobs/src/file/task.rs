@@ -32,7 +32,7 @@ pub struct SpecFile {
     /// The program and its arguments. A relative path is looked up beside the file, then in the current directory. For
     /// WebAssembly, only arguments; for a VM, the hypervisor with further arguments.
     command: Vec<String>,
-    /// Environment variables. `{key:KEY}` is replaced by that key's value.
+    /// Environment variables. `{secret:NAME}` and `{key:KEY}` are replaced by the value of that secret or key.
     #[schemars(with = "BTreeMap<String, Either<String, Either<f64, bool>>>")]
     pub env: BTreeMap<String, Value>,
     /// CPUs to reserve: 2, 0.5 or "500m". Default: "100m".

@@ -59,8 +59,9 @@ fn read(name: &str, file: TemplateFile, origin: &dyn Origin, vars: &mut Vars) ->
     for unknown in
         origin.check_template(name, &text).map_err(Fault::new)?.into_iter().filter(|variable| !is_set(variable))
     {
-        origin
-            .warn(format!("the template {name} uses {unknown}, which is not defined; there are env, key and service"));
+        origin.warn(format!(
+            "the template {name} uses {unknown}, which is not defined; there are env, key, secret and service"
+        ));
     }
     for unknown in instance_attributes(&text).into_iter().filter(|it| !INSTANCE_ATTRIBUTES.contains(it)) {
         let known = INSTANCE_ATTRIBUTES.join(", ");
@@ -82,6 +83,7 @@ fn read(name: &str, file: TemplateFile, origin: &dyn Origin, vars: &mut Vars) ->
         names
     };
     let (keys, optional_keys, services) = (names("key", false), names("key", true), names("service", false));
+    let (secrets, optional_secrets) = (names("secret", false), names("secret", true));
     // A number would be read as a decimal one.
     let octal =
         |value: &toml::Value| u32::from_str_radix(value.as_str()?, 8).ok().filter(|it| (1..=0o777).contains(it));
@@ -89,7 +91,19 @@ fn read(name: &str, file: TemplateFile, origin: &dyn Origin, vars: &mut Vars) ->
         |value| Fault::new(format!("mode = {value}: write octal digits in quotes, up to \"777\", such as \"644\""));
     let mode = file.mode.map(|value| octal(&value).ok_or_else(|| wrong(value))).transpose()?.unwrap_or(0);
     let (name, on_change, owner) = (name.into(), on_change.into(), file.owner);
-    Ok(Template { name, text, on_change, signal, keys, optional_keys, services, owner, mode })
+    Ok(Template {
+        name,
+        text,
+        on_change,
+        signal,
+        keys,
+        optional_keys,
+        services,
+        secrets,
+        optional_secrets,
+        owner,
+        mode,
+    })
 }
 
 /// The calls of a function whose first argument is a quoted text: that text, and whether more arguments follow. The

@@ -33,7 +33,7 @@ fn a_service_has_ports_a_check_and_secrets() {
     let (task, options) = (job.steps[0].task.clone().unwrap(), job.steps[0].options.clone().unwrap());
     assert_eq!(options.ports, [("http", 0), ("admin", 81)].map(|(name, number)| Port { name: name.into(), number }));
     assert_eq!(options.health.unwrap().way, Some(Way::Http("/ready".into())));
-    assert_eq!(options.secrets, [Secret { variable: "DB".into(), key: "/secrets/db".into(), text: String::new() }]);
+    assert_eq!(options.secrets, [Secret { variable: "DB".into(), key: "/secrets/db".into(), ..Secret::default() }]);
     assert_eq!((&*task.env[0].name, task.env.len()), ("LOG", 1));
 }
 
@@ -68,6 +68,20 @@ fn a_database_has_volumes_an_update_and_templates() {
     assert_eq!([&template.keys, &template.optional_keys, &template.services], [&["/a"], &["/b"], &["web"]]);
     let unused = read_job(text, &Detached::default(), &[("flg".into(), String::new())], None).unwrap().unknown_vars;
     assert_eq!(unused, ["flg"]);
+}
+
+#[test]
+fn only_a_plain_name_makes_a_secret() {
+    let names = |value: &str| {
+        let job = read(&format!("name = 'a'\ncommand = ['a']\nenv.A = '{value}'")).ok()?;
+        let options = job.steps[0].options.clone().unwrap_or_default();
+        Some(options.secrets.into_iter().map(|secret| secret.name).collect::<Vec<_>>().join(" "))
+    };
+    assert_eq!(names("pg://{secret:user}:{secret:db.1}@{secret:user}").unwrap(), "user db.1");
+    for text in [r"\{secret:a}", "${secret:1}", "{secret: 1}", r#"{secret:"a"}"#] {
+        assert_eq!(names(text).unwrap(), "", "{text}");
+    }
+    assert_eq!(["{secret:/secrets/db}", "{secret:team:db}", "{secret:}"].map(names), [None, None, None]);
 }
 
 #[test]

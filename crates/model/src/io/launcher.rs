@@ -104,6 +104,15 @@ pub struct Rendered {
     pub signalled_hash: u64,
     /// A hash of the fixed files.
     pub fixed_hash: u64,
+    /// The contents of those of the files that hold a binary secret. Their texts are empty.
+    pub binary: Vec<(String, Vec<u8>)>,
+}
+
+impl Rendered {
+    /// What to write for one of the files.
+    pub fn contents<'a>(&'a self, (name, text): &'a (String, String)) -> &'a [u8] {
+        self.binary.iter().find(|(other, _)| other == name).map_or(text.as_bytes(), |(_, bytes)| bytes)
+    }
 }
 
 /// The input and result of the first rendering of a running attempt's templates.

@@ -19,6 +19,7 @@ mod memory;
 mod network;
 mod overlay;
 mod rng;
+mod sealing;
 mod spawn;
 mod volumes;
 
@@ -58,6 +59,7 @@ pub use self::overlay::{LocalGuest, Overlay, PublishedPort, Shortfall, Topology}
 #[doc(hidden)]
 pub use self::rng::scale;
 pub use self::rng::{Rng, RngStream};
+pub use self::sealing::SealingKeys;
 pub use self::spawn::{BlockingLoop, Process, Spawn, TaskHandle, Wanted, Worker, own};
 pub use self::volumes::{Position, Volumes};
 

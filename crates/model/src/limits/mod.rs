@@ -769,6 +769,16 @@ pub const BLOB_RESERVATIONS_MAX: usize = 2_000;
 pub const LIST_REQUEST_BYTES_MAX: usize = 1024 * 1024;
 /// Memory that the lists and nested messages of one request may take when it is decoded.
 pub const DECODED_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Length of a secret's name without its namespace, in bytes.
+pub const SECRET_NAME_BYTES_MAX: usize = 200;
+/// Size of a secret's value, in bytes.
+pub const SECRET_BYTES_MAX: usize = 256 * 1024;
+/// Secrets of one namespace.
+pub const NAMESPACE_SECRETS_MAX: u64 = 1_000;
+/// Size of the sealed secrets of one namespace, in bytes.
+pub const NAMESPACE_SECRETS_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// Keys in a server's file of sealing keys.
+pub const SEALING_KEYS_MAX: usize = 256;
 /// Bytes of a task's secrets, both as they are read and after they are filled into its variables.
 pub const SECRETS_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Memory of the process that renders an attempt's templates.

@@ -94,6 +94,22 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
         if !is_from(*id, status, own) {
             continue;
         }
+        if !own.sealing_key_error.is_empty() {
+            let text = format!(
+                "Member {id} cannot read its sealing keys: {}. It has none after its next start; see \
+                 {RUNBOOKS}#a-missing-sealing-key",
+                own.sealing_key_error
+            );
+            problems.push(Problem::new(Kind::SealingKeyMissing, Subject::Member, id, text));
+        }
+        if !own.lacking_sealing_keys.is_empty() {
+            let text = format!(
+                "Member {id} lacks the sealing key for {}, so tasks that use secrets cannot start through it. Running ones \
+                 go on. See {RUNBOOKS}#a-missing-sealing-key",
+                own.lacking_sealing_keys.join(" and ")
+            );
+            problems.push(Problem::new(Kind::SealingKeyMissing, Subject::Member, id, text));
+        }
         if !own.disk_damage.is_empty() {
             problems.push(Problem::new(Kind::DiskDamaged, Subject::Member, id, own.disk_damage.clone()));
         }

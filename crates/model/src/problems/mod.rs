@@ -52,6 +52,7 @@ named! {
         Damaged = "damaged",
         DiskDamaged = "disk_damaged",
         BlobMissing = "blob_missing",
+        SealingKeyMissing = "sealing_key_missing",
         DiskShort = "disk_short",
         QuotaNear = "quota_near",
         ExecutorWaits = "executor_waits",

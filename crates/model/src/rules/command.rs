@@ -107,6 +107,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::ReportVolumes(report) => volume::check_report(report),
         command::Kind::ReportAway(report) => service::check_away(report),
         command::Kind::Repair(repair) => damage::check(repair).map(drop),
+        command::Kind::ChangeSecret(change) => super::secret::check_change(change),
         command::Kind::ReserveBlob(blob) => super::namespace::quota::check_blob(blob),
         command::Kind::ChangeNetwork(change) => network::check(change),
         command::Kind::DecideCopy(_) | command::Kind::DeleteVolume(_) => Ok(()),

@@ -73,6 +73,8 @@ pub const ENDING_HOLDS: u32 = 9;
 pub const SIZED_VOLUMES: u32 = 9;
 /// The first format in which a full disk refuses only those commands of executors that add bytes.
 pub const SHRINKING_EXECUTORS: u32 = 9;
+/// The first format with sealed secrets.
+pub const SECRETS: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -18,9 +18,10 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::{
-    ChangeAccess, ChangeActors, ChangeDeployment, ChangeNetwork, ChangeRun, ChangeTuples, ControlJob, HealthCheck,
-    KeepHost, OrderVolume, PutJob, RecordRuns, RenewWorker, RunRecord, SetWorkerStatus, SignalInvocation, SubmitWith,
-    TaskSpec, change_actors, change_deployment, change_network, change_run, change_tuples, control_job, volume_order,
+    ChangeAccess, ChangeActors, ChangeDeployment, ChangeNetwork, ChangeRun, ChangeSecret, ChangeTuples, ControlJob,
+    HealthCheck, KeepHost, OrderVolume, PutJob, RecordRuns, RenewWorker, RunRecord, SetWorkerStatus, SignalInvocation,
+    SubmitWith, TaskSpec, change_actors, change_deployment, change_network, change_run, change_secret, change_tuples,
+    control_job, volume_order,
 };
 
 /// Who may send a command.
@@ -195,6 +196,7 @@ use self::Visibility::Visible;
         Kind::RunExecutor(_)     => row(User,                                      Growth::Tasks, Refused, Single,  SHORT,           Visible, 7),
         Kind::Repair(_)          => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 8),
         Kind::DeclareDead(_)     => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
+        Kind::ChangeSecret(it)   => row(User,                                      of_secret(it), Applied, Single,  SHORT,           Visible, 9),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
             let growth = all().map(|one| one.growth).max().unwrap_or(Growth::None);
@@ -222,6 +224,7 @@ fn of_job(put: &PutJob) -> u32 {
         || schedule::is_extended(&spec.schedule)
         || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
+        () if options().any(|it| task::understanding(Some(it)) >= task::SECRETS) => format::SECRETS,
         () if options().any(|it| task::understanding(Some(it)) >= task::DISCONNECT) => format::DISCONNECT,
         () if spec.service.iter().flat_map(|it| &it.update).any(|it| it.before_timeout_ms > 0) => format::RELEASES,
         () if !spec.folder.is_empty() => format::FOLDERS,
@@ -229,6 +232,10 @@ fn of_job(put: &PutJob) -> u32 {
         () if service::is_needed(spec) => format::SERVICES,
         () => format::CALENDAR,
     }
+}
+
+fn of_secret(change: &ChangeSecret) -> Growth {
+    if change.verb() == change_secret::Verb::Set { Growth::Tasks } else { Growth::None }
 }
 
 fn of_status(set: &SetWorkerStatus) -> u32 {
@@ -254,7 +261,8 @@ fn of_task(spec: Option<&TaskSpec>) -> u32 {
 
 fn of_options(submit: &SubmitWith) -> u32 {
     match task::understanding(submit.options.as_ref()) {
-        task::DISCONNECT.. => format::DISCONNECT,
+        task::SECRETS.. => format::SECRETS,
+        task::DISCONNECT => format::DISCONNECT,
         _ if of_task(submit.spec.as_ref()) == format::ACCESS => format::ACCESS,
         _ if submit.options.as_ref().is_some_and(|options| options.scheduling.is_some()) => format::SCHEDULING,
         task::VOLUMES.. => format::ROLLOUTS,

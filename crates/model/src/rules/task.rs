@@ -34,11 +34,14 @@ pub const VOLUMES: u32 = 3;
 pub const DISCONNECT: u32 = 4;
 /// The capability level for sending and receiving the volume of a service.
 pub const TREES: u32 = 4;
+/// The capability level for sealed secrets.
+pub const SECRETS: u32 = 5;
 
 /// The capability level that a worker needs to run a task with these options.
 pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
     match options {
         None => 0,
+        Some(options) if super::secret::used(options).next().is_some() => SECRETS,
         Some(options) if is_of_format_8(options) => DISCONNECT,
         Some(options) if is_of_format_7(options) => VOLUMES,
         Some(v1::TaskOptions { secrets, ports, health: None, lasts: false, guest: None, limits: None, .. })
@@ -69,6 +72,11 @@ fn is_of_format_7(options: &v1::TaskOptions) -> bool {
         || !options.templates.is_empty()
         || !options.role.is_empty()
         || options.package.is_some()
+}
+
+/// Whether a task reads a sealed secret.
+pub fn uses_secrets(task: &Task) -> bool {
+    task.options.iter().flat_map(super::secret::used).next().is_some()
 }
 
 /// The signals that a specification may name.
@@ -209,11 +217,14 @@ pub fn check_options(options: Option<&v1::TaskOptions>) -> Result<(), Reject> {
         return invalid("run_as", format!("{:?}; that is no name of a user", options.run_as));
     }
     let bad = |secret: &&v1::Secret| {
-        secret.variable.is_empty() || secret.variable.contains(['=', '\0']) || secret.key.is_empty()
+        secret.variable.is_empty()
+            || secret.variable.contains(['=', '\0'])
+            || secret.key.is_empty() == secret.name.is_empty()
     };
     if let Some(secret) = options.secrets.iter().find(bad) {
         return invalid("env", format!("{:?}; a secret has a variable and a key", secret.variable));
     }
+    super::secret::used(options).try_for_each(|name| super::secret::check_name(name))?;
     if let Some(max) = options.limits.map(|limits| limits.memory_max).filter(|max| (1..MEMORY_MAX_MIN).contains(max)) {
         return invalid("memory_max", format!("{max} bytes; at least {MEMORY_MAX_MIN}"));
     }

@@ -27,7 +27,9 @@ pub fn reload_signal(templates: &[Template]) -> Option<&str> {
 /// Checks the bounds of templates. Their syntax is not checked here, because another version may judge it otherwise.
 pub(super) fn check(templates: &[Template], has_image: bool) -> Result<(), Reject> {
     let invalid = |why: String| Err(Reject::Invalid { field: "template".into(), why });
-    let inputs = templates.iter().map(|one| one.keys.len() + one.optional_keys.len() + one.services.len()).sum();
+    let lists =
+        templates.iter().flat_map(|it| [&it.keys, &it.optional_keys, &it.services, &it.secrets, &it.optional_secrets]);
+    let inputs = lists.map(Vec::len).sum();
     let bytes = templates.iter().map(|template| template.encoded_len()).sum();
     for (count, what, max) in [
         (templates.len(), "templates", TEMPLATES_MAX),

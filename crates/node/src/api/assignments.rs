@@ -275,7 +275,7 @@ impl Watching {
                 self.parts.extend(self.sent.remove(&task).map(|_| WatchReply { kind: Some(Kind::Gone(task.0)) }));
                 continue;
             };
-            desired::supply(head, rows, &mut row).map_err(internal)?;
+            desired::supply(head, rows, &self.server.keyring(), &mut row).map_err(internal)?;
             self.volatile.extend(desired::is_volatile(&row).then_some(task));
             self.networked.extend(network::interface(&row).map(|_| task));
             let hash = xxh3_64(&row.encode_to_vec());
@@ -300,6 +300,7 @@ impl Watching {
             takes_renewals: head.format >= SHARED_RENEWALS,
             renewed: self.end.renewed,
             wall_ms: self.server.agreed_wall().0,
+            lacks_sealing_key: !self.server.keyring().lacking(head).is_empty(),
         };
         let elsewhere =
             (&end.epoch, &end.address, &end.servers) != (&self.end.epoch, &self.end.address, &self.end.servers);

@@ -109,6 +109,9 @@ impl ClusterService {
             calendar_ahead_ms: cairn_state::calendar::ahead_ms(&head, self.0.raft.cluster_time()),
             disk_damage: crate::scrub::describe_damage(&self.0),
             clock_skews: self.0.clock_skews(),
+            sealing_keys: self.0.keyring().public_keys(),
+            sealing_key_error: self.0.keyring().error(),
+            lacking_sealing_keys: self.0.keyring().lacking(&head),
             executors: head.executors,
             registered_executors: self.0.reader.executors().versions(),
         })

@@ -21,6 +21,7 @@ mod networks;
 mod objects;
 mod outage;
 mod overview;
+mod secrets;
 mod tasks;
 mod tuples;
 mod volumes;

@@ -98,6 +98,7 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             }
             None => return Ok(None),
         },
+        Kind::ChangeSecret(it) => entry(&format!("secret {}", words(it.verb().as_str_name(), "VERB_")), &it.name, ""),
         Kind::DeclareDead(it) => entry("worker declare-dead", it.worker.to_string(), ""),
         Kind::Repair(it) => entry("cluster repair", &it.delete, if it.delete.is_empty() { "" } else { "delete" }),
         Kind::DeleteVolume(delete) => entry("volume delete", &delete.name, ""),

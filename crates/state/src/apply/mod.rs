@@ -29,6 +29,7 @@ mod publish;
 pub(crate) mod repair;
 mod room;
 mod save;
+pub(crate) mod secret;
 pub(crate) mod service;
 pub(crate) mod session;
 pub(crate) mod task;

@@ -1,15 +1,18 @@
 //! Keeps the fields of a later format from taking effect before that format begins.
 
 use cairn_model::proto::v1;
-use cairn_model::rules::format::{ACTORS, CONTAINMENT};
+use cairn_model::rules::format::{ACTORS, CONTAINMENT, SECRETS};
 
 use crate::apply::Apply;
 
-/// Drops the fields of format 8 before that format, as released members do. A released leader cannot refuse them: it
+/// Drops the fields of the formats 8 and 9 before those formats, as released members do. A released leader cannot refuse them: it
 /// logs the bytes that a follower or a workflow host sends.
 pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
     use v1::change_access::Change::{CreateNamespace, CreateToken, UpdateNamespace};
     use v1::command::Kind;
+    if !apply.has(SECRETS) {
+        drop_secrets(command);
+    }
     if apply.has(CONTAINMENT) {
         return;
     }
@@ -80,6 +83,23 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
         }
         Some(Kind::ChangeAccess(v1::ChangeAccess { change: Some(CreateNamespace(row) | UpdateNamespace(row)) })) => {
             row.store_quota = None
+        }
+        _ => {}
+    }
+}
+
+fn drop_secrets(command: &mut v1::Command) {
+    let of_options = |options: &mut v1::TaskOptions| {
+        options.secrets.iter_mut().for_each(|secret| secret.name.clear());
+        for template in &mut options.templates {
+            template.secrets.clear();
+            template.optional_secrets.clear();
+        }
+    };
+    match &mut command.kind {
+        Some(v1::command::Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
+        Some(v1::command::Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {
+            spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);
         }
         _ => {}
     }

@@ -162,6 +162,9 @@ fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
     if apply.has(format::STEADY_TIME) {
         worker.clock_ahead_ms = register.clock_ahead_ms;
     }
+    if apply.has(format::SECRETS) {
+        worker.lacks_sealing_key = register.lacks_sealing_key;
+    }
     if apply.has(format::SIZED_VOLUMES) {
         worker.volume_room_bytes = register.volume_room_bytes;
     }

@@ -173,6 +173,11 @@ impl<R: Read> Reader<R> {
         self.digest.head.as_ref().map_or(&[], |head| &head.executors)
     }
 
+    /// The public halves of the keys that its secrets need, once the first chunk is read.
+    pub fn sealing_keys(&self) -> &[String] {
+        self.digest.head.as_ref().map_or(&[], |head| &head.sealing_keys)
+    }
+
     /// Whether the chunks so far have virtual actors, whose fencing tokens are revisions.
     pub fn has_actors(&self) -> bool {
         self.digest.has_actors

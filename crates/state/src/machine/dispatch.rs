@@ -15,7 +15,7 @@ use crate::apply::session::{self, Begin};
 use crate::apply::workflow::{self, object};
 use crate::apply::{
     self, Apply, access, actor, alarm, assign, audit, auth, calendar, damage, disconnect, event, executor, job, kv,
-    lease, network, newer_fields, repair, service, task, tuple, upgrade, volume, worker,
+    lease, network, newer_fields, repair, secret, service, task, tuple, upgrade, volume, worker,
 };
 use crate::command::{is_put_off, refusal, shorten_refusal};
 use crate::rows::credential;
@@ -201,6 +201,7 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
             answer(NoAnswer::in_apply(tuple::change(apply, change, user))?, reply::Kind::ChangeTuples)
         }
         command::Kind::ReserveBlob(it) => answer(blobs::reserve(apply, it, user)?, reply::Kind::ReserveBlob),
+        command::Kind::ChangeSecret(it) => answer(secret::change(apply, it)?, reply::Kind::ChangeSecret),
         command::Kind::DeclareDead(it) => answer(disconnect::declare_dead(apply, it)?, reply::Kind::DeclareDead),
         command::Kind::Repair(it) => answer(repair::repair(apply, it)?, reply::Kind::Repair),
         command::Kind::NoteLeader(it) => Ok(reply::Kind::NoteLeader(event::note_leader(apply, it)?)),

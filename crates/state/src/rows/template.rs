@@ -1,4 +1,4 @@
-//! The keys that templates read, and cycles of restarts among them. `cairn-worker` renders templates.
+//! The keys and secrets that templates read, and cycles of restarts among them. `cairn-worker` renders templates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,12 +6,13 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{INSTANCES_MAX, RENDERED_BYTES_MAX};
 use cairn_model::proto::etcdserverpb::RangeRequest;
 use cairn_model::proto::v1::template::OnChange;
-use cairn_model::proto::v1::{EnvVar, JobSpec, Task, TaskPhase, Template, TemplateInputs};
+use cairn_model::proto::v1::{EnvVar, JobSpec, SecretValue, Task, TaskPhase, Template, TemplateInputs};
 use cairn_model::rules::kv::NoAnswer;
 pub use cairn_model::rules::template::of;
 use cairn_model::table::Read;
 
 use crate::rows::kv::Store;
+use crate::rows::secret::{Open, Opened};
 use crate::rows::view::View;
 use crate::rows::{job, namespace, publish};
 use crate::wording::frozen;
@@ -52,28 +53,33 @@ pub fn check_cycles(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Rejec
 }
 
 /// Gives a task the present values of what its templates read.
-pub fn supply(store: &Store<'_, View>, task: &mut Task) -> Result<(), Fault> {
+pub fn supply(store: &Store<'_, View>, open: Open<'_>, task: &mut Task) -> Result<(), Fault> {
     // Only instances render their templates again.
     if of(task).is_empty() || task.instance.is_none() && task.phase() == TaskPhase::Running {
         return Ok(());
     }
-    task.inputs = match read(store, namespace::of_task(task), of(task)) {
+    task.inputs = match read(store, open, namespace::of_task(task), of(task)) {
         Ok(inputs) => Some(inputs),
         Err(NoAnswer::Fault(fault)) => return Err(fault),
-        Err(NoAnswer::Rejected(reject)) => Some(TemplateInputs { keys: Vec::new(), error: reject.to_string() }),
+        Err(NoAnswer::Rejected(reject)) => Some(TemplateInputs { error: reject.to_string(), ..Default::default() }),
         Err(NoAnswer::Overtaken) => None,
     };
     Ok(())
 }
 
-fn read(store: &Store<'_, View>, namespace: &str, templates: &[Template]) -> Result<TemplateInputs, NoAnswer> {
+fn read(
+    store: &Store<'_, View>,
+    open: Open<'_>,
+    namespace: &str,
+    templates: &[Template],
+) -> Result<TemplateInputs, NoAnswer> {
     let keys = templates.iter().flat_map(|one| one.keys.iter().chain(&one.optional_keys));
     let services = templates.iter().flat_map(|one| &one.services);
     let prefixes = services.map(|service| publish::prefix(&namespace::qualify(namespace, service)));
     // The prefix ends with a slash, which 0 follows.
     let ranges = prefixes.map(|prefix| (prefix.clone(), format!("{}0", &prefix[..prefix.len() - 1])));
     let ranges: BTreeSet<_> = keys.map(|key| (key.clone(), String::new())).chain(ranges).collect();
-    let failed = |error: String| Ok(TemplateInputs { keys: Vec::new(), error });
+    let failed = |error: String| Ok(TemplateInputs { error, ..Default::default() });
     let mut values = BTreeMap::new();
     let mut bytes = 0;
     for (key, end) in ranges {
@@ -92,5 +98,21 @@ fn read(store: &Store<'_, View>, namespace: &str, templates: &[Template]) -> Res
         }
     }
     let keys = values.into_iter().map(|(name, value)| EnvVar { name, value }).collect();
-    Ok(TemplateInputs { keys, error: String::new() })
+    let mut secrets = Vec::new();
+    for name in BTreeSet::from_iter(templates.iter().flat_map(|one| one.secrets.iter().chain(&one.optional_secrets))) {
+        let value = match open(&namespace::qualify(namespace, name))? {
+            Opened::Value(value) => value,
+            Opened::Absent => continue,
+            // Not even a default may stand in for it, because that would restart the instances.
+            Opened::Failed(why) => return failed(why),
+        };
+        bytes += value.len();
+        if bytes > RENDERED_BYTES_MAX {
+            return failed(format!(
+                "with the secret {name} the inputs have {bytes} bytes; at most {RENDERED_BYTES_MAX}"
+            ));
+        }
+        secrets.push(SecretValue { name: name.clone(), value });
+    }
+    Ok(TemplateInputs { keys, secrets, error: String::new() })
 }

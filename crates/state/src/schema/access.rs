@@ -1,7 +1,9 @@
-//! The rows of users, credentials, namespaces and their quotas, and the audit log.
+//! The rows of users, credentials, namespaces and their quotas, secrets, and the audit log.
 
 use cairn_model::ids::NodeId;
-use cairn_model::proto::v1::{Account, AuditRecord, BlobReservation, Namespace, RoleRow, TokenRow, Usage, UserRow};
+use cairn_model::proto::v1::{
+    Account, AuditRecord, BlobReservation, Namespace, RoleRow, SealedValue, SecretRow, TokenRow, Usage, UserRow,
+};
 use cairn_model::table::Table;
 
 use crate::storage::{Plain, Proto, TableOf, key};
@@ -26,6 +28,10 @@ pub(crate) const NAMESPACE_ACCOUNTS: Accounts = TableOf::tagged(Table::Accounts,
 pub(crate) const WORKFLOW_ACCOUNTS: Accounts = TableOf::tagged(Table::Accounts, b'w');
 /// The uploads that count against a namespace's quota.
 pub(crate) const BLOB_RESERVATIONS: TableOf<BlobKey, Proto<BlobReservation>> = TableOf::new(Table::BlobReservations);
+/// Secrets without their values, so that a list reads little.
+pub(crate) const SECRETS: TableOf<SecretKey, Proto<SecretRow>> = TableOf::tagged(Table::Secrets, b's');
+/// The values of secrets.
+pub(crate) const SEALED_VALUES: TableOf<SecretKey, Proto<SealedValue>> = TableOf::tagged(Table::Secrets, b'v');
 
 /// Accounts by name.
 pub(crate) type Accounts = TableOf<&'static str, Proto<Account>>;
@@ -33,4 +39,9 @@ pub(crate) type Accounts = TableOf<&'static str, Proto<Account>>;
 key! {
     /// A blob that a namespace uploads.
     struct BlobKey<'a> { namespace: &'a str, hash: &'a str }
+}
+
+key! {
+    /// A secret, by its name within its namespace.
+    struct SecretKey<'a> { namespace: &'a str, name: &'a str }
 }

@@ -93,5 +93,6 @@ pub fn decodes(table: Table, key: &[u8], value: &[u8]) -> bool {
         Table::Damage => any_of!(DAMAGE),
         Table::Accounts => any_of!(NAMESPACE_ACCOUNTS, WORKFLOW_ACCOUNTS),
         Table::BlobReservations => any_of!(BLOB_RESERVATIONS),
+        Table::Secrets => any_of!(SECRETS, SEALED_VALUES),
     }
 }

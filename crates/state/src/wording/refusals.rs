@@ -35,6 +35,16 @@ codes! {
         => format!("job {job} is neither a service nor a schedule");
     NothingToPromote { job: &'a str } = "nothing_to_promote", Reject::Conflict
         => format!("job {job} has no update that waits for promotion");
+    SecretNotFound { secret: &'a str } = "secret_not_found", Reject::NotFound => format!("secret {secret}");
+    SecretInUse { secret: &'a str, job: String } = "secret_in_use", Reject::Conflict
+        => format!("job {job} uses the secret {secret}; first deploy it without the secret, or give --force");
+    TooManySecrets { namespace: &'a str, limit: u64 } = "too_many_secrets", Reject::Conflict
+        => format!("namespace {namespace} has {limit} secrets, which is the limit; delete some");
+    SecretsTooLarge { namespace: &'a str, bytes: u64, limit: u64 } = "secrets_too_large", Reject::Conflict
+        => format!("the secrets of namespace {namespace} would have {bytes} bytes; at most {limit}");
+    SealingKeyMissing { member: u64 } = "sealing_key_missing", Reject::Conflict
+        => format!("member {member} lacks the cluster's sealing key. Each server needs the same file as its --sealing-key; \
+                    see `cairn cluster status`, and docs/reference/secrets.md#the-sealing-key");
     WorkerNotFound { worker: u64 } = "worker_not_found", Reject::NotFound => format!("worker {worker}");
     WorkerHasLease { worker: u64 } = "worker_has_lease", Reject::Conflict
         => format!("worker {worker} still has its lease; turn its machine off, and wait until it is listed as offline");

@@ -4,7 +4,6 @@ use cairn_model::error::Fault;
 use cairn_model::limits::{SERVICE_VOLUMES_MAX, WORKER_SILENCE};
 use cairn_model::proto::v1::{Choice, Head, Job, JobSpec, PlanJobReply, PlannedTask, Task, Unplaceable, Worker};
 use cairn_model::time::ClusterTime;
-use cairn_state::kv::Store;
 use cairn_state::table::View;
 use cairn_state::{job, scheduling, secret, service, task, template, volume};
 
@@ -100,8 +99,8 @@ impl<'a> Room<'a> {
     /// Why a task cannot start, whatever the workers have.
     pub(super) fn lacks(&self, task: &Task) -> Result<Option<String>, Fault> {
         let Cluster { head, rows, .. } = self.view.cluster;
-        Ok(match secret::missing(&Store::of(head, rows), task)? {
-            Some(key) => Some(format!("the key {key} does not exist")),
+        Ok(match secret::awaited(head, rows, task)? {
+            Some(why) => Some(why),
             None => beyond_limits(self.view.cluster, task)?.or(volume::waits_for(task).map(str::to_owned)),
         })
     }

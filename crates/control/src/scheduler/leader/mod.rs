@@ -38,6 +38,11 @@ pub struct Scheduler {
     revision: u64,
 }
 
+/// Grows with each change of a key or a secret.
+fn input_changes(head: &Head) -> u64 {
+    head.revision + head.secret_changes
+}
+
 impl Scheduler {
     /// The next decisions; `None` if there are none. Only a `thorough` round looks for starving tasks.
     pub fn plan(&mut self, head: &Head, rows: &View, is_thorough: bool) -> Result<Option<AssignTasks>, Fault> {
@@ -52,7 +57,7 @@ impl Scheduler {
     fn catch_up(&mut self, head: &Head, rows: &View, is_thorough: bool) -> Result<(), Fault> {
         let now = ClusterTime(head.cluster_time_ms);
         let Some(mut changed) = self.cursor.advance(head, rows) else {
-            *self = Self { cursor: std::mem::take(&mut self.cursor), revision: head.revision, ..Self::default() };
+            *self = Self { cursor: std::mem::take(&mut self.cursor), revision: input_changes(head), ..Self::default() };
             for row in worker::of_members(rows)? {
                 self.fleet.set_worker(row.id, Some(row), now);
             }
@@ -76,7 +81,7 @@ impl Scheduler {
         if news.has_arrivals {
             self.queue.wake(Until::Arrival);
         }
-        if std::mem::replace(&mut self.revision, head.revision) != head.revision {
+        if std::mem::replace(&mut self.revision, input_changes(head)) != input_changes(head) {
             self.queue.wake(Until::Key);
         }
         self.wake_for(&news.improved, i32::MIN);

@@ -8,8 +8,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_model::proto::v1::{Resources, Task};
+use cairn_model::rules::secret;
 use cairn_model::time::ClusterTime;
-use cairn_state::{namespace, scheduling, service, task, template, worker};
+use cairn_state::{namespace, scheduling, service, task, worker};
 use prost::Message as _;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -83,8 +84,11 @@ fn line_of(task: &Task) -> LineId {
         hash_part(&mut hash, task::wanted(task).encode_to_vec());
         hash_part(&mut hash, scheduling::of(task).encode_to_vec());
         hash_part(&mut hash, task::features(task).collect::<Vec<_>>().join(" "));
-        let secrets = task.options.iter().flat_map(|options| &options.secrets).map(|secret| &secret.key);
-        let keys = secrets.chain(template::of(task).iter().flat_map(|template| &template.keys)).map(String::as_str);
+        task.options
+            .iter()
+            .flat_map(secret::required)
+            .for_each(|name| hash_part(&mut hash, format!("{{secret:{name}}}")));
+        let keys = task.options.iter().flat_map(secret::required_keys).map(String::as_str);
         [namespace::of_task(task), &task.job].into_iter().chain(keys).for_each(|text| hash_part(&mut hash, text));
         hash.digest128()
     })

@@ -14,7 +14,6 @@ use cairn_model::proto::v1::hold::Cause;
 use cairn_model::proto::v1::scheduling::Strategy;
 use cairn_model::proto::v1::{AssignTasks, Claim, Head, Task, Worker, claim};
 use cairn_model::time::ClusterTime;
-use cairn_state::kv::Store;
 use cairn_state::table::View;
 use cairn_state::{format, namespace, room, scheduling, secret, service, task, volume};
 
@@ -156,7 +155,7 @@ impl<'a> Round<'a> {
     /// Whether a unit cannot start whatever the workers have, and until when its line may be parked for that.
     fn blocked(&self, unit: &[Task]) -> Result<Option<Option<Until>>, Fault> {
         for task in unit {
-            if secret::missing(&Store::of(self.head, self.rows), task)?.is_some() {
+            if secret::awaited(self.head, self.rows, task)?.is_some() {
                 return Ok(Some(Some(Until::Key)));
             }
             if task::is_held_back(self.rows, task)? || self.awaits_worker(task) {

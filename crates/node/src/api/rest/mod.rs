@@ -1,4 +1,4 @@
-//! The HTTP API of jobs, tasks, workers and volumes; docs/reference/http-api.md introduces it.
+//! The HTTP API of jobs, tasks, secrets, workers and volumes; docs/reference/http-api.md introduces it.
 //!
 //! Each route is declared once, here. Its handler's types give its parameters and its answer in `/v1/openapi.json`, and
 //! the comments on their fields are the descriptions there.
@@ -9,6 +9,7 @@ mod jobs;
 mod logs;
 mod openapi;
 mod route;
+mod secrets;
 mod tasks;
 mod views;
 
@@ -48,6 +49,9 @@ fn table() -> Vec<Route> {
         Route::new("GET /v1/tasks/{task}", "getTask", "Show a task, and why it waits", tasks::get),
         Route::new("GET /v1/tasks/{task}/logs", "getTaskLogs", "Read its output", logs::of_task),
         Route::new("POST /v1/tasks/{task}/stop", "stopTask", "Stop a task", tasks::stop),
+        Route::new("GET /v1/secrets", "listSecrets", "List secrets, without their values", secrets::list),
+        Route::new("PUT /v1/secrets/{secret}", "putSecret", "Set a secret to the body", secrets::put).takes(Takes::Bytes),
+        Route::new("DELETE /v1/secrets/{secret}", "deleteSecret", "Delete a secret that no job uses", secrets::delete),
         Route::new("GET /v1/workers", "listWorkers", "List workers", cluster::workers),
         Route::new("GET /v1/workers/{worker}", "getWorker", "Show a worker", cluster::worker),
         Route::new("POST /v1/workers/{worker}/drain", "drainWorker", "Move its services away", cluster::drain),

@@ -68,19 +68,21 @@ impl Request {
         take(&self.body)
     }
 
-    /// The body as the text of a file.
-    pub(super) async fn text(&self) -> Outcome<String> {
+    /// The whole body, which may have up to `bytes_max` bytes.
+    pub(super) async fn bytes(&self, bytes_max: usize) -> Outcome<bytes::Bytes> {
         let read =
-            self.call.server.io.clock.timeout(REQUEST_TIMEOUT, axum::body::to_bytes(self.body(), FILE_BYTES_MAX)).await;
+            self.call.server.io.clock.timeout(REQUEST_TIMEOUT, axum::body::to_bytes(self.body(), bytes_max)).await;
         let late =
             |_| Refusal(StatusCode::REQUEST_TIMEOUT, format!("the body did not arrive within {REQUEST_TIMEOUT:?}"));
         let large = |_| {
-            Refusal(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                format!("the body is incomplete, or has over {FILE_BYTES_MAX} bytes"),
-            )
+            Refusal(StatusCode::PAYLOAD_TOO_LARGE, format!("the body is incomplete, or has over {bytes_max} bytes"))
         };
-        let bytes = read.map_err(late)?.map_err(large)?;
+        read.map_err(late)?.map_err(large)
+    }
+
+    /// The body as the text of a file.
+    pub(super) async fn text(&self) -> Outcome<String> {
+        let bytes = self.bytes(FILE_BYTES_MAX).await?;
         Ok(str::from_utf8(&bytes)
             .map_err(|error| invalid(format!("the body: {error}")))?
             .trim_start_matches('\u{feff}')

@@ -18,7 +18,7 @@ use cairn_model::table::Read;
 
 pub(crate) use self::quota::{count_all_tasks, count_task};
 use crate::apply::network::containers;
-use crate::apply::{Apply, auth};
+use crate::apply::{Apply, auth, secret};
 use crate::rows::namespace::store::deployed_by;
 use crate::rows::namespace::{self, all, find, not_found};
 use crate::rows::workflow::object;
@@ -92,6 +92,7 @@ pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Rej
     } else {
         NAMESPACE_ROWS.remove(&mut apply.rows, name)?;
         blobs::forget(apply, name)?;
+        secret::on_namespace_deleted(apply, name)?;
         containers::on_namespace_deleted(apply, name)?;
         return auth::forget_namespace(apply, name).map(Ok);
     };

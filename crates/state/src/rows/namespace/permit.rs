@@ -1,11 +1,14 @@
-//! Who may deploy what. A deployer hands a task nothing that it could not get itself: no key, role or address.
+//! Who may deploy what. A deployer hands a task nothing that it could not get itself: no key, role or address. The
+//! exception is the secrets of its namespace, which only tasks can get.
 
 use cairn_model::error::{AuthReject, Fault, Reject};
 use cairn_model::ids::TaskId;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::control_job::Verb;
 use cairn_model::proto::v1::health_check::Way;
-use cairn_model::proto::v1::{Head, JobSpec, Namespace, NamespacePermission, Package, TaskOptions, TaskSpec};
+use cairn_model::proto::v1::{
+    Head, JobSpec, Namespace, NamespacePermission, Package, TaskOptions, TaskSpec, change_secret,
+};
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::kv::prefix_end;
 use cairn_model::rules::namespace::{self, DEFAULT, PROCESS, invalid};
@@ -53,7 +56,7 @@ impl From<Fault> for Stop {
 }
 
 impl<R: Read> Deployer<'_, R> {
-    /// Checks a command on jobs, tasks or volumes against the caller's permissions, and against the policy and the
+    /// Checks a command on jobs, tasks, secrets or volumes against the caller's permissions, and against the policy and the
     /// quota of its namespace. Other commands pass.
     pub fn check(&self, kind: &Kind) -> Result<Result<(), Reject>, Fault> {
         match self.command(kind) {
@@ -74,6 +77,8 @@ impl<R: Read> Deployer<'_, R> {
                 self.may_deploy(Some(&revert.name))?;
                 self.job(&job::revert_target(self.rows, revert)??.spec)
             }
+            Kind::ChangeSecret(it) if it.verb() == change_secret::Verb::Reseal => Ok(self.rights.all()?),
+            Kind::ChangeSecret(it) => self.namespace(&it.name).map(drop),
             Kind::StopJob(stop) => self.may_deploy(Some(&stop.name)),
             Kind::OrderVolume(order) => self.may_deploy(Some(&order.job)),
             Kind::StopTask(stop) => self.may_deploy(task::find(self.rows, TaskId(stop.id))?.as_ref().map(task::name)),
@@ -180,7 +185,7 @@ impl<R: Read> Deployer<'_, R> {
         if !role.is_empty() && !self.auth.has_role(role) {
             return Err(Reject::NotFound(frozen::noun::role(role)));
         }
-        let secrets = options.secrets.iter().map(|secret| ("env", &secret.key));
+        let secrets = options.secrets.iter().filter(|it| it.name.is_empty()).map(|secret| ("env", &secret.key));
         let inputs = options.templates.iter().flat_map(|it| it.keys.iter().chain(&it.optional_keys));
         for (field, key) in secrets.chain(inputs.map(|key| ("template", key))) {
             self.rights.read(key.as_bytes(), b"").or_else(|_| invalid(field, frozen::access::may_not_read_key(key)))?;

@@ -28,7 +28,7 @@ pub(crate) fn exceeded(namespace: &str, what: &str, option: &str, wanted: u64, l
     Reject::LimitReached { what, limit }
 }
 
-pub(super) fn jobs_of(rows: &impl Read, namespace: &str) -> Result<Vec<Job>, Fault> {
+pub(crate) fn jobs_of(rows: &impl Read, namespace: &str) -> Result<Vec<Job>, Fault> {
     let range = if namespace == DEFAULT { JOBS.all() } else { JOBS.starting_with(&format!("{namespace}:")) };
     let jobs = range.values(rows)?;
     Ok(jobs.into_iter().filter(|job| super::of(&job.name) == namespace).collect())

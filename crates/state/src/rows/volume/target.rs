@@ -6,6 +6,7 @@ use cairn_model::error::Fault;
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{Job, JobSpec, Resources, Volume, Worker};
 use cairn_model::rules::task::TREES;
+use cairn_model::rules::task::uses_secrets;
 use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 
@@ -68,6 +69,8 @@ pub(super) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
             Some(frozen::volume::TARGET_UNAVAILABLE.to_owned())
         } else if worker.understands < level {
             Some(frozen::volume::TARGET_TOO_OLD.into())
+        } else if worker.lacks_sealing_key && uses_secrets(&task) {
+            Some(frozen::volume::target_lacks_feature("sealing-key"))
         } else if worker.is_disk_full {
             Some(frozen::volume::TARGET_DISK_FULL.into())
         } else if let Some(feature) = worker::missing_features(worker, &task).first() {

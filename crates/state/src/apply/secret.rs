@@ -1,0 +1,98 @@
+//! Sets, reseals and deletes secrets. Their values arrive sealed, and stay so.
+
+use std::ops::ControlFlow;
+
+use cairn_model::error::Fault;
+use cairn_model::limits::{NAMESPACE_SECRETS_BYTES_MAX, NAMESPACE_SECRETS_MAX};
+use cairn_model::proto::v1::change_secret::Verb;
+use cairn_model::proto::v1::{ChangeSecret, ChangeSecretReply, SealedValue, SecretRow};
+use cairn_model::rules::namespace;
+
+use crate::apply::Apply;
+use crate::rows::calendar;
+use crate::rows::secret::{find, key_of, list, user_of};
+use crate::schema::{SEALED_VALUES, SECRETS};
+use crate::wording::RefusalDetail;
+
+type Outcome<'a, T> = Result<Result<T, RefusalDetail<'a>>, Fault>;
+
+pub(crate) fn change<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret) -> Outcome<'a, ChangeSecretReply> {
+    let secret = &*request.name;
+    let before = find(&apply.rows, secret)?;
+    // Only the first secret and a reseal bring in a key. Otherwise one server with a wrong file would leave all others
+    // lacking its key.
+    let keys = &apply.head.sealing_keys;
+    let takes_any_key = keys.is_empty() || request.verb() == Verb::Reseal;
+    let sealed = request.sealed.as_ref().filter(|value| takes_any_key || keys.contains(&value.sealing_key));
+    let done = match (request.verb(), &before, sealed) {
+        (Verb::Delete | Verb::Reseal, None, _) => Err(RefusalDetail::SecretNotFound { secret }),
+        (Verb::Delete, Some(_), _) => delete(apply, secret, request.force)?,
+        // The server has resealed a value that is not the secret's any more.
+        (Verb::Reseal, Some(row), _) if row.revision != request.resealed_revision => Ok(()),
+        (Verb::Set | Verb::Reseal, _, None) => Err(RefusalDetail::SealingKeyMissing { member: request.server }),
+        (Verb::Reseal, Some(row), Some(value)) => Ok(store(apply, secret, value, row.set_at_ms)?),
+        (Verb::Set, _, Some(value)) => set(apply, secret, value)?,
+    };
+    if done.is_ok() && before.is_some() {
+        forget_unused_keys(apply)?;
+    }
+    Ok(done.map(|()| ChangeSecretReply { existed: before.is_some() }))
+}
+
+fn set<'a>(apply: &mut Apply<'_>, secret: &'a str, value: &SealedValue) -> Outcome<'a, ()> {
+    let (namespace, name) = namespace::split(secret);
+    let mut others = list(&apply.rows, namespace)?;
+    others.retain(|row| namespace::split(&row.name).1 != name);
+    if others.len() as u64 >= NAMESPACE_SECRETS_MAX {
+        return Ok(Err(RefusalDetail::TooManySecrets { namespace, limit: NAMESPACE_SECRETS_MAX }));
+    }
+    let bytes = others.iter().map(|row| row.sealed_bytes).sum::<u64>() + value.sealed.len() as u64;
+    if bytes > NAMESPACE_SECRETS_BYTES_MAX {
+        return Ok(Err(RefusalDetail::SecretsTooLarge { namespace, bytes, limit: NAMESPACE_SECRETS_BYTES_MAX }));
+    }
+    let now = calendar::now(&apply.head).unwrap_or_default();
+    store(apply, secret, value, now.0).map(Ok)
+}
+
+fn store(apply: &mut Apply<'_>, secret: &str, value: &SealedValue, set_at_ms: u64) -> Result<(), Fault> {
+    apply.head.secret_changes += 1;
+    if !apply.head.sealing_keys.contains(&value.sealing_key) {
+        apply.head.sealing_keys.push(value.sealing_key.clone());
+    }
+    let row = SecretRow {
+        name: namespace::qualify("", secret),
+        revision: apply.head.secret_changes,
+        set_at_ms,
+        sealing_key: value.sealing_key.clone(),
+        sealed_bytes: value.sealed.len() as u64,
+    };
+    SECRETS.put(&mut apply.rows, key_of(secret), &row)?;
+    SEALED_VALUES.put(&mut apply.rows, key_of(secret), value)
+}
+
+fn delete<'a>(apply: &mut Apply<'_>, secret: &'a str, force: bool) -> Outcome<'a, ()> {
+    if !force && let Some(job) = user_of(&apply.rows, secret)? {
+        return Ok(Err(RefusalDetail::SecretInUse { secret, job }));
+    }
+    SECRETS.remove(&mut apply.rows, key_of(secret))?;
+    SEALED_VALUES.remove(&mut apply.rows, key_of(secret))?;
+    Ok(Ok(()))
+}
+
+/// A new namespace of this name must not inherit the secrets.
+pub(crate) fn on_namespace_deleted(apply: &mut Apply<'_>, namespace: &str) -> Result<(), Fault> {
+    SECRETS.under(namespace).clear(&mut apply.rows)?;
+    SEALED_VALUES.under(namespace).clear(&mut apply.rows)?;
+    forget_unused_keys(apply)
+}
+
+/// Except during a rotation there is one key, so this reads one row.
+fn forget_unused_keys(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    let mut unused = apply.head.sealing_keys.clone();
+    SECRETS.all().each(&apply.rows, |row| {
+        unused.retain(|key| *key != row.sealing_key);
+        Ok(if unused.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    apply.head.sealing_keys.retain(|key| !unused.contains(key));
+    Ok(())
+}
