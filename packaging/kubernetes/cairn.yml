@@ -72,6 +72,7 @@ spec:
             - --join=cairn-2.cairn-peers.cairn.svc:7400
             - --tls-cert=/etc/cairn/cairn.pem
             - --tls-key=/etc/cairn/cairn.key
+            - --sealing-key=/etc/cairn/sealing-key
           env:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             # A subdirectory, because the volume's top directory belongs to root and contains lost+found.
@@ -86,7 +87,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 2
             failureThreshold: 120
-          # Reads only the local state: a restart does not restore a quorum.
+          # Passes while the node answers: a restart does not restore a quorum.
           livenessProbe:
             httpGet: { scheme: HTTPS, port: api, path: /livez }
             periodSeconds: 10

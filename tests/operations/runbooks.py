@@ -9,7 +9,7 @@ from lab import SERVERS, say, sh
 
 def restore(cluster):
     cluster.follow("Restore a backup")
-    sh('cairn kv put /secrets/shop/identity "$(cairn deployment key)"')
+    sh("cairn deployment key | cairn secret set shop:identity")
     cluster.customers.arrive()
 
 

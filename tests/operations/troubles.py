@@ -130,6 +130,10 @@ def rotations(cluster, rng):
     cluster.shows(f"certificate_expires {cluster.ids()[host]}")
     cluster.follow("Renew a certificate", host)
     cluster.follow("Rotate the cluster token")
+    cluster.follow("Rotate the sealing key")
+    sh(f"age-keygen | ssh {host} 'cat > /etc/cairn/sealing-key'")
+    cluster.shows(f"sealing_key_missing {cluster.ids()[host]}")
+    cluster.follow("A missing sealing key", host)
 
 
 def reboot(cluster, runbook, host):
