@@ -148,12 +148,18 @@ impl Machine {
     async fn fail_critically(&self) {
         if let Some((Caller { system, ledger, .. }, node)) = self.caller() {
             let fail = async move {
-                system.add_application(program::critical(&ledger))?;
-                system.start_application(CRITICAL).await?;
-                system.local_actor::<Probe>(CRITICAL)?.kill()?;
-                system.wait_for_shutdown().await
+                let start = async {
+                    system.add_application(program::critical(&ledger))?;
+                    system.start_application(CRITICAL).await?;
+                    system.local_actor::<Probe>(CRITICAL)?.kill()
+                };
+                // Applications start in turn, so an outage can delay this one. That is no part of the shutdown.
+                match timeout(RECOVERY_MAX, start).await {
+                    Ok(Ok(())) => timeout(RECOVERY_MAX, system.wait_for_shutdown()).await,
+                    other => other,
+                }
             };
-            match node.spawn(timeout(RECOVERY_MAX, fail)).await.expect("only the load kills the node") {
+            match node.spawn(fail).await.expect("only the load kills the node") {
                 Ok(Err(error)) if error.to_string().starts_with("application vital failed") => {}
                 other => self.ledger.fault("a critical failure ends its node", format!("{}: {other:?}", self.name)),
             }
