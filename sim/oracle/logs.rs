@@ -61,6 +61,10 @@ impl Logs {
             let all = entries.chain([(message.index, message.log_term)]);
             self.sent.extend(all.map(|(index, term)| ((Term(message.term), Index(index)), Term(term))));
         }
+        // The simulator has damaged this log under a running member, which goes on until it reads or scrubs the damage.
+        if matches!(self.hosts.get(&NodeId(message.from)), Some(None)) && disk.suffered().rotten {
+            return None;
+        }
         let sent = self.sent(Term(message.term), Index(message.index)).filter(|_| accepts(message));
         match self.look(host, disk, |look| look.broken(message, sent).is_none()) {
             Ok(look) => look.broken(message, sent),
