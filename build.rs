@@ -8,7 +8,10 @@ use std::path::{Path, PathBuf};
 const PROTO: &str = "../../proto";
 
 /// Messages that a volume, an attempt's directory or an exported VM holds as JSON. Their field names are stored formats.
-const STORED_AS_JSON: [&str; 10] = [
+const STORED_AS_JSON: [&str; 13] = [
+    "BackupMachine",
+    "BackupRetention",
+    "BackupWork",
     "Interface",
     "Manifest",
     "OrderResult",

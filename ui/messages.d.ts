@@ -138,6 +138,8 @@ interface Volume {
   is_made?: boolean;
   is_deleted?: boolean;
   attempt?: string;
+  is_replaced?: boolean;
+  backup?: { stored_ms?: string; failed_task?: string };
   takes_orders?: boolean;
   orders?: { verb: string; progress?: { done_bytes?: string; total_bytes?: string; trouble?: string } }[];
   manifest?: { used_bytes?: string; disk_bytes?: string; suspended?: string; revert?: { disk_only?: boolean } };

@@ -1,14 +1,16 @@
 // Volumes, and the copies on workers that belong to none.
 
 import { query } from "./api.js";
-import { size, word } from "./format.js";
+import { duration, size, word } from "./format.js";
 import { nothing, select } from "./lists.js";
-import { heading, link, note, state, table, workerLink } from "./widgets.js";
+import { heading, link, note, state, table, taskLink, workerLink } from "./widgets.js";
 
 /** @param {Volume} volume */
-const stateOf = ({ is_deleted, orders, attempt, is_made }) =>
+const stateOf = ({ is_deleted, is_replaced, orders, attempt, is_made }) =>
   is_deleted
-    ? "deleted"
+    ? is_replaced
+      ? "replaced"
+      : "deleted"
     : orders?.[0].verb === "VERB_MOVE"
       ? "moving"
       : attempt
@@ -16,6 +18,12 @@ const stateOf = ({ is_deleted, orders, attempt, is_made }) =>
         : is_made
           ? "idle"
           : "not created";
+
+/** @param {Volume} volume */
+const lastBackup = ({ backup }) => [
+  backup?.stored_ms ? `${duration(Math.max(0, Date.now() - Number(backup.stored_ms)))} ago` : "none",
+  backup?.failed_task && [", ", taskLink("failing", backup.failed_task)],
+];
 
 /** @type {Page} */
 export async function volumes(params) {
@@ -35,6 +43,7 @@ export async function volumes(params) {
       generation,
       manifest?.disk_bytes && size(manifest.disk_bytes),
       manifest?.used_bytes && size(manifest.used_bytes),
+      !volume.is_deleted && lastBackup(volume),
       [
         word(orders?.[0].verb),
         total_bytes && `: ${size(done_bytes)} of ${size(total_bytes)}`,
@@ -49,7 +58,7 @@ export async function volumes(params) {
   const body = [
     head,
     table(
-      ["Volume", "Belongs to", "State", "Worker", "Generation", "Disk size", "Space taken", "Order"],
+      ["Volume", "Belongs to", "State", "Worker", "Generation", "Disk size", "Space taken", "Last backup", "Order"],
       rows,
       nothing(params, "No VM or service has a volume."),
     ),

@@ -80,6 +80,11 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "The backup of member {{ $labels.name }} is stale." }
+      - alert: CairnVolumeBackup
+        expr: max by (job, name) (cairn_problem{kind="volume_backup"})
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "A backup of {{ $labels.name }} has failed or is overdue." }
       - alert: CairnWorkerOffline
         expr: max by (job, name) (cairn_problem{kind="worker_offline"})
         for: 2m

@@ -191,6 +191,10 @@ impl SimLauncher {
             order: None,
             result: None,
             status: None,
+            freeze: None,
+            frozen_at: None,
+            has_capture: request.options.capture.is_some(),
+            backup_result: None,
             exit: None,
         };
         let before = self.attempts.lock().unwrap().insert(token, attempt);
@@ -231,11 +235,19 @@ impl SimLauncher {
         let trace = self.trace.clone();
         // The host's clock follows from the seed.
         let rng = Rng::from_seed([0; 32]).stream(&format!("shim {token} at {:?}", clock.now()));
+        let mut backup = super::backup::BackupChild::of(
+            &request,
+            Rng::from_seed([0; 32]).stream(&format!("backup {token} at {:?}", clock.now())),
+        );
         let mut shim = Shim::new(request, clock.now(), rng);
         let mut step = move |now| {
             let mut attempts = attempts.lock().unwrap();
             // The worker kills an attempt that it cannot list, and a later boot may forget it.
-            let dir = attempts.get_mut(&token).filter(|dir| dir.exit.is_none())?;
+            attempts.get(&token).filter(|dir| dir.exit.is_none())?;
+            let backup = backup.as_mut().filter(|_| shim.has_started());
+            let result = backup.and_then(|child| child.step(now, &mut attempts, &mut volumes.lock(), &ledger.bank()));
+            let dir = attempts.get_mut(&token)?;
+            dir.backup_result = result;
             let Some(exit) = shim.step(now, dir, &mut volumes.lock(), &ledger) else {
                 return Some(shim.wake_at(now));
             };
@@ -270,7 +282,7 @@ impl Launcher for SimLauncher {
     }
 
     fn features(&self) -> Vec<String> {
-        [VM, NAMESPACES]
+        [VM, NAMESPACES, cairn_model::features::RESTIC]
             .into_iter()
             .chain(self.blobs.iter().flat_map(|_| [CONTAINER, WASM]))
             .chain(

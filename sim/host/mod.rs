@@ -2,6 +2,7 @@
 //! their network.
 pub use cairn_simdisk as disk;
 
+pub(crate) mod backup;
 pub(crate) mod blobs;
 pub mod clock;
 pub mod launcher;

@@ -9,6 +9,7 @@
 //! | `sick` | fails every health probe and every request |
 //! | `slow` | answers only after [`SLOW_START`] |
 //! | `hangs` | stops answering after `MS`, instead of exiting |
+//! | `teller` | keeps [booking](crate::oracle::volume_backups) into its volume |
 //! | `wrapped` | is started by a shell, which exits at the kill signal; the rest needs [`WRAPPED_EXIT`] |
 
 use std::collections::{BTreeMap, VecDeque};
@@ -49,6 +50,7 @@ pub struct Program {
     is_slow: bool,
     hangs: bool,
     is_wrapped: bool,
+    is_teller: bool,
 }
 
 /// Parses a command; `None` if there is no such program.
@@ -62,9 +64,10 @@ pub fn program(command: &[String]) -> Option<Program> {
             is_slow: rest == ["slow"],
             hangs: rest == ["hangs"],
             is_wrapped: rest == ["wrapped"],
+            is_teller: rest == ["teller"],
         }),
         // Only root may give a VM another command.
-        [hypervisor] if [EMULATOR, FIRECRACKER].contains(&&**hypervisor) => {
+        [tool] if [EMULATOR, FIRECRACKER, cairn_model::features::RESTIC].contains(&&**tool) => {
             program(&["sim", "1000000000", "0"].map(String::from))
         }
         _ => None,
@@ -84,6 +87,12 @@ pub(super) struct AttemptDir {
     pub(super) order: Option<VolumeOrder>,
     pub(super) result: Option<OrderResult>,
     pub(super) status: Option<VmStatus>,
+    pub(super) freeze: Option<super::backup::FreezeRequest>,
+    pub(super) frozen_at: Option<Monotonic>,
+    /// It sees a copy of its volume.
+    pub(super) has_capture: bool,
+    /// Whether its [`BackupChild`](super::backup::BackupChild) has succeeded, once that has ended.
+    pub(super) backup_result: Option<bool>,
     pub(super) exit: Option<Exit>,
 }
 
@@ -136,6 +145,20 @@ impl Shim {
         }
         let is_torn = self.started.is_some() && self.rng.chance(TORN_READS_PERMILLE);
         events.push_back(Event::Orders(Orders { deadline: dir.orders.deadline.filter(|_| !is_torn), ..dir.orders }));
+        if let Some(has_succeeded) = dir.backup_result {
+            events.push_back(Event::Exited(Termination {
+                code: Some((!has_succeeded).into()),
+                ..Termination::default()
+            }));
+        }
+        match &mut dir.freeze {
+            Some(request) if !request.is_taken && self.has_started() => {
+                request.is_taken = true;
+                events.push_back(Event::Freeze(request.limit));
+            }
+            None if dir.frozen_at.is_some() => events.push_back(Event::Thaw),
+            Some(_) | None => {}
+        }
         if let Some(vm) = &mut self.vm {
             events.extend(vm.step(now, volumes, &mut self.rng, guests));
             let answered = dir.result.as_ref().map_or(0, |result| result.token);
@@ -158,6 +181,7 @@ impl Shim {
                         self.rest_exits = Some(now + WRAPPED_EXIT);
                         events.push_back(Event::MainExited { was_shim_signalled: false });
                     }
+                    Effect::SetFrozen(is_frozen) => dir.frozen_at = is_frozen.then_some(now),
                     Effect::TerminateRest => {}
                     Effect::Reload => self.loaded = dir.files.clone(),
                     Effect::Terminate if self.program.is_some_and(|program| program.is_stubborn) => {}
@@ -187,6 +211,14 @@ impl Shim {
                 }
             }
         }
+        if let Some(since) = dir.frozen_at {
+            ledger.bank().is_frozen_for(&dir.launch.name, now.since(since));
+        } else if self.has_started()
+            && self.is_teller()
+            && let Some(volume) = volumes.get_mut(&dir.launch.volume)
+        {
+            volume.image.accounts = ledger.bank().book(&dir.launch.volume);
+        }
         if !dir.launch.ports.is_empty() {
             let file = self.loaded.replaceable.iter().chain(&self.loaded.fixed).next().map(|(_, text)| &**text);
             served.update(dir.launch.token, self.answers(now, &served), file.unwrap_or_default());
@@ -199,6 +231,14 @@ impl Shim {
         self.ends_at().into_iter().fold(self.supervisor.wake_at(now), Ord::min)
     }
 
+    pub(super) fn has_started(&self) -> bool {
+        self.started.is_some()
+    }
+
+    fn is_teller(&self) -> bool {
+        self.program.is_some_and(|program| program.is_teller)
+    }
+
     fn ends_at(&self) -> Option<Monotonic> {
         Some(self.started? + self.program.filter(|program| !program.hangs)?.runs)
     }
@@ -208,7 +248,7 @@ impl Shim {
             return vec![Event::StartFailed { error: "too many processes".into(), is_permanent: false }];
         }
         if !self.request.options.volumes.is_empty()
-            && let Err(error) = self.use_volume(volumes, &ledger.served())
+            && let Err(error) = self.use_volume(volumes, ledger)
         {
             return vec![Event::StartFailed { error, is_permanent: true }];
         }
@@ -227,11 +267,13 @@ impl Shim {
     }
 
     /// Opens the volume, reads what the attempt before has left there, and writes this attempt's token.
-    fn use_volume(&self, volumes: &mut BTreeMap<String, Volume>, served: &Served<'_>) -> Result<(), String> {
+    fn use_volume(&self, volumes: &mut BTreeMap<String, Volume>, ledger: &Ledger) -> Result<(), String> {
         let LaunchRequest { launch, placement, .. } = &self.request;
         if !self.request.options.volumes_of.is_empty() {
             let volume = volumes.get(&launch.volume).ok_or("the volume that it uses is missing")?;
-            served.borrowed(launch, &self.request.options.volumes_of, volume.image.disk);
+            if !self.is_teller() && self.request.options.capture.is_none() {
+                ledger.served().borrowed(launch, &self.request.options.volumes_of, volume.image.disk);
+            }
             return Ok(());
         }
         if !volumes.contains_key(&launch.volume) {
@@ -241,7 +283,11 @@ impl Shim {
             .entry(launch.volume.clone())
             .or_insert_with(|| Volume { image: Image { is_directory: true, ..Image::default() }, ..Volume::default() });
         volume.manifest.open(launch.token.0, placement.as_ref(), Shape::default())?;
-        served.rewrote(launch, std::mem::replace(&mut volume.image.disk, launch.token.0));
+        if self.is_teller() {
+            ledger.bank().opened(launch, volume.image.accounts);
+        } else {
+            ledger.served().rewrote(launch, std::mem::replace(&mut volume.image.disk, launch.token.0));
+        }
         Ok(())
     }
 

@@ -28,6 +28,8 @@ pub(crate) struct Image {
     /// It is a service's, and has no snapshots.
     pub(super) is_directory: bool,
     pub(super) disk: u64,
+    /// What tellers have booked.
+    pub(super) accounts: crate::oracle::volume_backups::Accounts,
     pub(super) snapshots: BTreeMap<String, Saved>,
 }
 
@@ -95,7 +97,11 @@ impl SimVolumes {
     }
 
     pub(super) fn is_in_use(&self, name: &str) -> bool {
-        self.attempts.lock().unwrap().values().any(|attempt| attempt.exit.is_none() && attempt.launch.volume == name)
+        self.attempts
+            .lock()
+            .unwrap()
+            .values()
+            .any(|attempt| attempt.exit.is_none() && !attempt.has_capture && attempt.launch.volume == name)
     }
 
     fn check_free(&self, name: &str) -> io::Result<()> {

@@ -188,7 +188,8 @@ async fn roll_out(
     }
 }
 
-async fn remove(client: &Client, names: &[&str]) -> Result<(), BoxError> {
+/// Removes jobs, and waits until they are gone.
+pub(super) async fn remove(client: &Client, names: &[&str]) -> Result<(), BoxError> {
     let patience = Patience::begin(SETTLED_MAX);
     for name in names {
         while let Some(job) = client.get_job(name).await?.job {

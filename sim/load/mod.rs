@@ -30,6 +30,7 @@ pub mod unauthenticated;
 pub mod user_leases;
 pub mod users;
 mod vms;
+pub(crate) mod volume_backups;
 pub mod watchers;
 pub mod workflows;
 
@@ -81,6 +82,7 @@ impl Loads {
             Arc::new(keys::Keys),
             // These loads must finish before `Submissions` waits for all tasks to end.
             Arc::<objects::Objects>::default(),
+            Arc::new(volume_backups::VolumeBackups),
             Arc::<services::Services>::default(),
             Arc::<vms::Vms>::default(),
             Arc::new(containers::Containers),

@@ -30,6 +30,7 @@ pub struct Ledger {
     inner: Mutex<Inner>,
     guests: Notes,
     served: served::Notes,
+    bank: super::volume_backups::Notes,
     /// The violations found.
     pub violations: Violations,
 }
@@ -66,6 +67,11 @@ impl Ledger {
     /// What the programs of jobs have done.
     pub(crate) fn served(&self) -> Served<'_> {
         Served { notes: &self.served, violations: &self.violations }
+    }
+
+    /// What tellers have booked, and their backups.
+    pub(crate) fn bank(&self) -> super::volume_backups::Bank<'_> {
+        super::volume_backups::Bank { notes: &self.bank, violations: &self.violations }
     }
 
     /// Records the start of an attempt on a host that advertises the resources `has`.

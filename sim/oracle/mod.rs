@@ -51,6 +51,7 @@ pub mod sessions;
 pub(crate) mod teams;
 pub mod timers;
 pub mod tuples;
+pub(crate) mod volume_backups;
 pub mod watch;
 pub mod watches;
 pub mod worker_leases;

@@ -10,6 +10,7 @@ use cairn_model::limits::{LEASE_TTL_MAX, OVERCOMMIT_MAX};
 use cairn_model::rules::namespace;
 
 use jiff::Timestamp;
+use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 /// An overcommit factor such as `1.5`, in thousandths.
@@ -84,6 +85,16 @@ pub fn bytes_text(bytes: u64) -> String {
         1_048_576..1_073_741_824 => format!("{}Mi", bytes >> 20),
         _ => format!("{:.1}Gi", bytes as f64 / 1_073_741_824.0),
     }
+}
+
+/// Parses a time, which is local unless it has an offset, or a span before now. Returns the last millisecond of its second,
+/// because times are shown without fractions.
+pub fn past_time(text: &str) -> Result<u64, String> {
+    let ago = span(text).ok().map(|ago| (cairn_sys::wall_ms() / 1_000).saturating_sub(ago.as_secs()).cast_signed());
+    let local = || TimeZone::system().to_timestamp(text.parse::<DateTime>().ok()?).ok();
+    let second = ago.or_else(|| Some(text.parse::<Timestamp>().ok().or_else(local)?.as_second()));
+    let wrong = || format!("{text:?} is not a time: write 2h, 2026-05-01 or 2026-05-01T12:00Z");
+    Ok(second.ok_or_else(wrong)?.max(0).cast_unsigned() * 1_000 + 999)
 }
 
 /// Formats milliseconds since the Unix epoch in the local time zone; `-` for 0.

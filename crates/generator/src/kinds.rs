@@ -91,6 +91,8 @@ kinds! { |it|
     ReportVolumes (Work, 4) => work::volumes(it),
     DecideCopy (Work, 1) => work::decide_copy(it),
     DeleteVolume (Work, 1) => work::delete_volume(it),
+    RunBackup (Work, 2) => work::run_backup(it),
+    ScheduleBackup (Work, 1) => work::schedule_backup(it),
     ChangeNetwork (Work, 1) => work::network(it),
     ChangeRun (Runs, 14) => runs::change(it),
     KeepHost (Runs, 6) => runs::host(it),

@@ -104,7 +104,7 @@ pub(crate) fn register(it: &Source<'_, '_>) -> RegisterWorker {
     RegisterWorker {
         worker: 1 + it.below(3),
         capacity: Some(Resources { cpu_milli: 2_000, memory_bytes: 4 << 30, disk_bytes: 1 << 40 }),
-        features: [task::NAMESPACES, "qemu", cairn_state::network::FEATURE, "container", "container-network"]
+        features: [task::NAMESPACES, "qemu", cairn_state::network::FEATURE, "container", "container-network", "restic"]
             .map(String::from)
             .into(),
         life: it.pick(&[1, 1, 1, 2]),
@@ -154,7 +154,34 @@ pub(crate) fn put_job(it: &Source<'_, '_>) -> PutJob {
         "c" => vm(it),
         _ => service(it),
     };
-    PutJob { spec: Some(JobSpec { name, ..spec }), replaces: None }
+    let spec = JobSpec { name, ..spec };
+    let backup = (cairn_model::rules::backup::has_volumes(&spec) && it.one_in(2)).then(|| backup_policy(it));
+    PutJob { spec: Some(JobSpec { backup, ..spec }), replaces: None }
+}
+
+fn backup_policy(it: &Source<'_, '_>) -> BackupPolicy {
+    BackupPolicy {
+        schedule: it.text(&["", "* * * * *"]),
+        repository: it.text(&["/a", "/b"]),
+        env: vec![EnvVar { name: "RESTIC_PASSWORD".into(), value: "p".into() }],
+        precedes_updates: it.one_in(2),
+        ..default()
+    }
+}
+
+pub(crate) fn run_backup(it: &Source<'_, '_>) -> RunBackup {
+    let owner = if it.one_in(4) { name(it) + &it.text(&["", "/0", "/1"]) } else { volume(it).owner() };
+    let verb = it.pick(&[BackupVerb::Store, BackupVerb::List, BackupVerb::Restore, BackupVerb::Restore]);
+    let request = RunBackup { owner, verb: verb.into(), ..default() };
+    if verb == BackupVerb::Store {
+        return request;
+    }
+    RunBackup { worker: it.rarely(3, || worker(it).id), policy: it.one_in(2).then(|| backup_policy(it)), ..request }
+}
+
+pub(crate) fn schedule_backup(it: &Source<'_, '_>) -> ScheduleBackup {
+    let Volume { name, backup, .. } = volume(it);
+    ScheduleBackup { volume: name, seen: backup.unwrap_or_default().task, cause: it.below(3) as i32 }
 }
 
 fn batch_job(it: &Source<'_, '_>) -> JobSpec {

@@ -94,6 +94,9 @@ pub fn harms(spec: &JobSpec, reply: &GetJobReply) -> Vec<String> {
     let mut warnings = Vec::new();
     let (name, before) = (&spec.name, newest(reply));
     let is_in_force = reply.job.as_ref().is_some_and(|job| !job.stopped);
+    if before.backup.is_some() && spec.backup.is_none() {
+        warnings.push(format!("{name} has backups, and this ends them; those in its repository stay"));
+    }
     let loss = match () {
         () if before.service.is_some() => Some("all its instances are stopped"),
         () => (!before.schedule.is_empty()).then_some("its schedule ends"),

@@ -24,6 +24,7 @@ impl Row<'_> {
             (None, _) => return "orphaned",
         };
         match copy.role() {
+            _ if volume.is_replaced => "replaced",
             _ if Some(copy.generation) <= volume.deletes_up_to => "deleting",
             CopyRole::Outgoing => "outgoing",
             CopyRole::Incoming => "incoming",
@@ -35,6 +36,11 @@ impl Row<'_> {
             }
             _ => "stale",
         }
+    }
+
+    /// The calendar time of the volume's last backup.
+    pub fn backed_up_ms(&self) -> Option<u64> {
+        Some(self.volume?.backup.as_ref()?.stored_ms).filter(|time| *time > 0)
     }
 
     /// The space that the volume takes at its home. `None` for a service's volume that was not measured yet.
@@ -49,7 +55,8 @@ impl Row<'_> {
 pub fn rows(all: &ListVolumesReply) -> Vec<Row<'_>> {
     let mut rows = Vec::new();
     for (worker, copy) in all.copies.iter().filter_map(|one| Some((one.worker, one.copy.as_ref()?))) {
-        let is_spared = |volume: &Volume| volume.is_deleted && Some(copy.generation) > volume.deletes_up_to;
+        let is_spared =
+            |volume: &Volume| volume.is_deleted && !volume.is_replaced && Some(copy.generation) > volume.deletes_up_to;
         let volume = all.volumes.iter().find(|volume| volume.name == copy.name && !is_spared(volume));
         rows.push(Row { name: &copy.name, worker, volume, copy: Some(copy) });
     }

@@ -8,3 +8,5 @@ pub const UEFI: &str = "uefi";
 pub const LIMITS: &str = "limits";
 /// The feature of workers that run tasks as another user than the node's.
 pub const TASK_USER: &str = "task-user";
+/// The auto-detected feature of workers that can back up and restore volumes.
+pub const RESTIC: &str = "restic";

@@ -51,3 +51,14 @@ pub(crate) fn launch(task: &Task) -> Option<Launch> {
         volume: borrowed.or_else(|| task.instance.as_ref().map(|instance| instance.volume.clone())).unwrap_or_default(),
     })
 }
+
+/// Tells an attempt its worker's address, and an instance its index. The job's own values take precedence.
+pub(crate) fn add_identity(launch: &mut Launch, task: &Task) {
+    let mut variables = vec![("CAIRN_ADDRESS", launch.host.clone())];
+    variables.extend(task.instance.as_ref().map(|instance| ("CAIRN_INDEX", instance.place.to_string())));
+    for (name, value) in variables {
+        if launch.env.iter().chain(&launch.secrets).all(|(other, _)| other != name) {
+            launch.env.push((name.into(), value));
+        }
+    }
+}

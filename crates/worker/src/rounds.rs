@@ -110,6 +110,7 @@ impl Shared {
         self.networks.follow(&tasks, &*self.desired);
         let wanted = tasks.iter().filter_map(|task| {
             let mut launch = Launch { host: self.config.host.clone(), ..launch(task)? };
+            crate::launch::add_identity(&mut launch, task);
             let span = self.tracer.as_ref().and_then(|tracer| Some(tracer.sample(trace::context(task)?)));
             launch.env.extend(span.map(|span| (spans::VARIABLE.into(), span.to_string())));
             let has_role = !credential::role_of(task).is_empty();

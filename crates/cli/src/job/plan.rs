@@ -63,10 +63,17 @@ pub(crate) async fn warn(client: &Client, spec: &JobSpec, reply: &GetJobReply) -
         // The jobs of a project start together.
         let is_coming =
             !options.project.is_empty() || lender(spec).is_some_and(|(job, _)| client.qualified(job) == spec.name);
-        if !is_coming && client.get_volume(&options.volumes_of).await.is_ok_and(|volume| volume.is_none()) {
-            tell!("warning: {} has no volume, so the job waits; see: cairn volume list", options.volumes_of);
+        let owner = &options.volumes_of;
+        match client.get_volume(owner).await {
+            _ if is_coming => {}
+            Ok(None) => tell!("warning: {owner} has no volume, so the job waits; see: cairn volume list"),
+            Ok(Some(volume)) if volume.attempt > 0 && spec.service.is_none() && options.capture.is_none() => tell!(
+                "warning: {owner} runs, so its files change while this job reads them; for a consistent copy write capture = true"
+            ),
+            Ok(Some(_)) | Err(_) => {}
         }
     }
+    crate::admin::volume::backups::warn(client, spec).await?;
     if let Some(label) = spec.service.as_ref().map(|service| &service.spread).filter(|label| !label.is_empty()) {
         let workers = client.list_workers().await?;
         let mut labels = workers.iter().flat_map(|worker| &worker.features).filter_map(|it| it.split_once('='));

@@ -9,12 +9,10 @@ use cairn_model::lines::{Line, assemble};
 use cairn_model::proto::v1::OutputRecord;
 use clap::Args;
 use jiff::Timestamp;
-use jiff::civil::DateTime;
-use jiff::tz::TimeZone;
 
 use super::follow::Follower;
 use crate::output;
-use crate::units::{span, whole};
+use crate::units::whole;
 
 /// The options of `logs`.
 #[derive(Args, Clone, Copy, Default)]
@@ -43,11 +41,7 @@ impl Selection {
 }
 
 fn since(text: &str) -> Result<u32, String> {
-    let ago = span(text).ok().map(|ago| (cairn_sys::wall_ms() / 1_000).saturating_sub(ago.as_secs()).cast_signed());
-    let local = || TimeZone::system().to_timestamp(text.parse::<DateTime>().ok()?).ok();
-    let second = ago.or_else(|| Some(text.parse::<Timestamp>().ok().or_else(local)?.as_second()));
-    let wrong = || format!("{text:?} is not a time: write 2h, 2026-05-01 or 2026-05-01T12:00Z");
-    Ok(second.ok_or_else(wrong)?.clamp(0, u32::MAX.into()) as u32)
+    Ok(u32::try_from(crate::units::past_time(text)? / 1_000).unwrap_or(u32::MAX))
 }
 
 /// Prints without backpressure.

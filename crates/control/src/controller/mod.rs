@@ -1,6 +1,7 @@
 //! The leader's controllers: pure functions from a view of the state to the commands to propose. Apply checks each
 //! command again, so a stale view does no harm.
 
+mod backups;
 pub mod clocks;
 mod history;
 mod renewals;

@@ -3,6 +3,7 @@
 //! The rules are pure functions of the state and of what nodes have answered. `api::survey` gathers those.
 
 pub mod applications;
+mod backups;
 mod damage;
 mod jobs;
 mod namespaces;

@@ -5,6 +5,7 @@
 //!
 //! Files that change while the program runs have a fixed length and are overwritten in place, which needs no free space.
 
+pub(crate) mod capture;
 pub(crate) mod exec;
 pub(crate) mod files;
 pub(crate) mod health;
@@ -114,6 +115,20 @@ pub(crate) struct LaunchFile {
     /// The program runs inside a runtime, which its variables must not affect.
     #[serde(default)]
     pub(crate) is_sandboxed: bool,
+    #[serde(default)]
+    pub(crate) staging: Option<Staging>,
+    /// Its shim answers [`capture`]'s requests.
+    #[serde(default)]
+    pub(crate) serves_captures: bool,
+}
+
+/// A directory beside the volumes for a capture or a download. The shim locks it, and the node removes it afterwards.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Staging {
+    pub(crate) dir: PathBuf,
+    /// The directory of the volume that is captured.
+    pub(crate) volume: PathBuf,
+    pub(crate) freeze_limit: std::time::Duration,
 }
 
 /// An artifact on the worker: a blob, or a prepared directory.

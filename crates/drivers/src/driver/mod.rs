@@ -3,6 +3,7 @@
 //! A driver turns an attempt into one process tree. Deadlines, stopping, health, output, limits and users are the same
 //! for all drivers, and none of their business. `docs/internals/drivers.md` has the steps to add one.
 
+pub mod backup;
 pub mod container;
 pub mod firecracker;
 mod process;
@@ -29,7 +30,7 @@ use crate::storage::volumes::DATA;
 
 /// The first driver that accepts an attempt runs it. The last accepts all.
 const DRIVERS: &[&dyn Driver] =
-    &[&firecracker::Firecracker, &qemu::Qemu, &container::Container, &wasm::Wasm, &process::Process];
+    &[&firecracker::Firecracker, &qemu::Qemu, &container::Container, &wasm::Wasm, &backup::Backup, &process::Process];
 
 /// A way to run attempts. Its methods run in three processes, which share only the attempt's directory.
 pub(crate) trait Driver: Sync {
@@ -82,6 +83,11 @@ pub(crate) trait Driver: Sync {
     /// be killed at any point. An error fails the attempt as not started. A driver whose child stays as the program's
     /// parent exits instead of returning.
     fn prepare(&self, attempt: &Attempt, command: &[String]) -> Result<Command, String>;
+
+    /// In the child of a capture: the directory of the volume that another attempt writes to.
+    fn volume(&self, attempt: &Attempt) -> Option<PathBuf> {
+        attempt.launch.volume.as_ref().map(|volume| volume.dir.clone())
+    }
 
     /// In the child: whether that process gets the task's variables. A hypervisor must not: they could replace it.
     fn takes_variables(&self) -> bool {
@@ -137,6 +143,17 @@ pub(crate) trait Hypervisor: Send {
 
     /// Blocks until a command has ended.
     fn execute(&mut self, command: &supervisor::vm::Command) -> Result<supervisor::vm::Reply, String>;
+
+    /// `None` if the guest must be frozen for a copy of its disk.
+    fn take_disk_copier(&mut self) -> Option<Box<dyn DiskCopier>> {
+        None
+    }
+}
+
+/// Copies the disk of a running VM.
+pub(crate) trait DiskCopier: Send {
+    /// Blocks until the new raw file `to` has one moment of the disk.
+    fn copy(&mut self, to: &Path, is_cancelled: &dyn Fn() -> bool) -> Result<(), String>;
 }
 
 /// An attempt, as its shim and the shim's children see it.

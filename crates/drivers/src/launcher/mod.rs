@@ -193,6 +193,25 @@ impl Shims {
         self.dir.join(token.to_string())
     }
 
+    fn staging(&self, LaunchRequest { launch, options, .. }: &LaunchRequest) -> Option<attempt::Staging> {
+        let name = match (&options.backup, options.capture) {
+            (None, None) => return None,
+            (Some(work), _) if !work.new_volume.is_empty() => work.new_volume.clone(),
+            // No volume has such a name.
+            _ => format!("capture.{}", launch.token),
+        };
+        Some(attempt::Staging {
+            dir: self.volumes.path.join(format!("{name}.{}", crate::storage::volumes::NEW)),
+            volume: self.volumes.path.join(&launch.volume),
+            freeze_limit: cairn_model::rules::backup::freeze_limit(&options.capture.unwrap_or_default()),
+        })
+    }
+
+    /// The volume that an attempt's program sees, which may be a capture.
+    fn volume_dir(&self, request: &LaunchRequest) -> PathBuf {
+        self.staging(request).map_or_else(|| self.volumes.path.join(&request.launch.volume), |staging| staging.dir)
+    }
+
     fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
         self.inner.lock().expect("no code panics while it holds the list of shims")
     }
@@ -214,12 +233,13 @@ impl Shims {
         let authority = self.authority.as_ref().filter(|_| options.is_client() && is_unset());
         let authority = authority.map(Authority::read).transpose()?;
         let needs_directories = !options.volumes.is_empty() || !options.templates.is_empty() || authority.is_some();
-        let user = self.users.choose(request, needs_directories || options.package.is_some());
+        let user =
+            self.users.choose(request, needs_directories || options.package.is_some() || options.backup.is_some());
         // Before secrets are joined into longer values.
         let masks = Masks::of(request);
         let (volumes, templates) = match user.owner.is_some() || driver::select(options).is_sandboxed() {
             true => (Path::new(MOUNT_POINT).join(MOUNTED_VOLUMES), Path::new(MOUNT_POINT).join(WORK)),
-            false => (self.volumes.path.join(&launch.volume).join(DATA), dir.join(WORK)),
+            false => (self.volume_dir(request).join(DATA), dir.join(WORK)),
         };
         let directories =
             Directories { volumes: volumes.display().to_string(), templates: templates.display().to_string() };
@@ -277,7 +297,7 @@ impl Shims {
             reload_signal: template::reload_signal(&options.templates).unwrap_or_default().into(),
             fixed_hash: rendered.fixed_hash,
             volume: (!options.volumes.is_empty()).then(|| DirectoryVolume {
-                dir: self.volumes.path.join(&launch.volume),
+                dir: self.volume_dir(request),
                 names: options.volumes.clone(),
                 placement: request.placement.clone(),
                 is_borrowed: !options.volumes_of.is_empty(),
@@ -287,6 +307,8 @@ impl Shims {
             artifacts: artifacts.collect::<io::Result<_>>()?,
             program,
             is_sandboxed: driver.is_sandboxed(),
+            staging: self.staging(request),
+            serves_captures: !launch.volume.is_empty() && options.capture.is_none(),
         };
         if launch.limits.is_some() && file.bounds.is_none() {
             tracing::warn!(task = launch.name, "its limits are not enforced: this needs root and cgroup v2");

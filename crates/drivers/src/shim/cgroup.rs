@@ -104,6 +104,11 @@ impl Group {
         fs::write(self.path.join(file), value.to_string())
     }
 
+    /// Begins to freeze all its processes, or thaws them. It does not wait.
+    pub(crate) fn set_frozen(&self, is_frozen: bool) {
+        let _ = self.set("cgroup.freeze", u8::from(is_frozen));
+    }
+
     /// The error message, if the attempt ran out of memory.
     pub(crate) fn exceeded_limit(&self) -> Option<String> {
         let events = fs::read_to_string(self.path.join("memory.events")).ok()?;
@@ -140,6 +145,16 @@ pub(crate) fn destroy(group: &Path) {
 
 pub(crate) fn is_populated(group: &Path) -> bool {
     fs::read_to_string(group.join("cgroup.events")).is_ok_and(|events| events.contains("populated 1"))
+}
+
+/// Whether a group was told to freeze.
+pub(crate) fn is_freezing(group: &Path) -> bool {
+    fs::read_to_string(group.join("cgroup.freeze")).is_ok_and(|state| state.starts_with('1'))
+}
+
+/// Whether all its processes are frozen.
+pub(crate) fn is_frozen(group: &Path) -> bool {
+    fs::read_to_string(group.join("cgroup.events")).is_ok_and(|events| events.contains("frozen 1"))
 }
 
 /// Moves this process into the group that its environment names.

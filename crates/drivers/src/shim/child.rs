@@ -36,7 +36,7 @@ pub(crate) fn program(attempt: &Attempt, cgroup: Option<&Path>) -> Command {
 }
 
 /// The command that runs `words` in the program's surroundings, in a new process group.
-pub(super) fn beside(attempt: &Attempt, cgroup: Option<&Path>, words: &[String], has_terminal: bool) -> Command {
+pub(crate) fn beside(attempt: &Attempt, cgroup: Option<&Path>, words: &[String], has_terminal: bool) -> Command {
     let mut command = command(attempt, cgroup, words);
     match has_terminal {
         // It starts a session, which the leader of a group cannot.
@@ -108,6 +108,7 @@ fn prepare(dir: &Path, command: &[String], is_probe: bool) -> Result<Command, St
     cgroup::enter().or_else(|error| attempt.launch.bounds.map_or(Ok(()), |_| Err(error)))?;
     if !is_probe {
         artifacts::place_all(&attempt)?;
+        super::capture::take_for_program(&attempt)?;
     }
     if attempt.launch.has_mounts {
         directories::mount_for_user(&attempt).map_err(|error| {

@@ -70,6 +70,15 @@ pub(super) fn open(attempt: &Attempt, volume: &DirectoryVolume) -> io::Result<Fi
     optional(fs::remove_file(dir.join(ARRIVED))).map(|_| lock)
 }
 
+/// Creates the directory of a capture or a download, and returns it locked.
+pub(super) fn open_staging(dir: &Path) -> io::Result<File> {
+    create_parent(dir.parent().unwrap_or(dir))?;
+    fs::create_dir_all(dir)?;
+    let lock = File::open(dir)?;
+    lock.lock()?;
+    Ok(lock)
+}
+
 fn create(dir: &Path) -> io::Result<()> {
     create_parent(dir.parent().unwrap_or(dir))?;
     let new = dir.with_extension(NEW);

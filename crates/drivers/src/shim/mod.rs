@@ -6,11 +6,13 @@
 //! the deadline holds when any of them hangs.
 
 mod artifacts;
+pub(crate) mod capture;
 pub(crate) mod cgroup;
 pub(crate) mod child;
 mod directories;
 mod disk_guard;
 mod exec;
+mod freezer;
 mod probe;
 mod program;
 mod reap;
@@ -77,6 +79,7 @@ pub fn run(dir: &Path) -> i32 {
     // The worker does not wait for this, so the directory may have been replaced by now.
     if locked.exists() {
         [WORK, SCRATCH].into_iter().for_each(|name| drop(remove_all(&dir.join(name))));
+        attempt.launch.staging.iter().for_each(|staging| drop(remove_all(&staging.dir)));
     }
     i32::from(!is_recorded)
 }
@@ -113,6 +116,7 @@ fn supervise(attempt: &Attempt, locked: &LockedDir) -> io::Result<Exit> {
                     running().signal(Signal::SIGKILL);
                 }
                 Effect::Reload => drop(kill(running().pid, signal(&attempt.launch.reload_signal))),
+                Effect::SetFrozen(is_frozen) => running().set_frozen(is_frozen),
                 Effect::Probe => running().send_to_prober(probe::Job::Probe),
                 Effect::PublishHealth(status) => running().send_to_prober(probe::Job::Publish(status)),
                 Effect::Vm(effect) => running().send_to_vm(effect),

@@ -46,7 +46,11 @@ impl Program {
     /// Starts the program. After an error, nothing of it runs.
     pub(super) fn start(attempt: &Attempt, inbox: &Sender<Message>) -> io::Result<(Self, Option<vm::Boot>)> {
         let name = format!("{}-{}", attempt.token(), std::process::id());
-        let volume = attempt.launch.volume.as_ref().map(|volume| directories::open(attempt, volume)).transpose()?;
+        let volume = match (&attempt.launch.staging, &attempt.launch.volume) {
+            (Some(staging), _) => Some(directories::open_staging(&staging.dir)?),
+            (None, Some(volume)) => Some(directories::open(attempt, volume)?),
+            (None, None) => None,
+        };
         let unpacked = attempt.launch.artifacts.iter().filter(|it| it.is_directory).map(|it| &it.from);
         let prepared = unpacked.chain(&attempt.launch.program).map(|it| InUse::new(it)).collect::<io::Result<_>>()?;
         let cgroup = match attempt.launch.bounds {
@@ -59,7 +63,7 @@ impl Program {
         let pipes = vec![fstat(stdout.as_fd())?.st_ino, fstat(stderr.as_fd())?.st_ino];
         processes::write(&attempt.dir, &Marks { cgroup: cgroup_path.clone(), pipes });
         let mut command = child::program(attempt, cgroup_path.as_deref());
-        let hypervisor = attempt.driver.attach(attempt, &mut command)?;
+        let mut hypervisor = attempt.driver.attach(attempt, &mut command)?;
         let mut child = command.stdout(child_stdout).stderr(child_stderr).spawn()?;
         // It holds the pipes' other ends.
         drop(command);
@@ -70,6 +74,10 @@ impl Program {
         spawn_copy(STDERR, stderr, output.clone(), is_copying);
         let exits = inbox.clone();
         std::thread::spawn(move || drop(exits.send(Message::Exited(child.wait()))));
+        if attempt.launch.serves_captures {
+            let copier = hypervisor.as_mut().and_then(|hypervisor| hypervisor.take_disk_copier());
+            super::freezer::serve(&attempt.dir, cgroup_path.clone(), copier, inbox.clone());
+        }
         let boot = hypervisor.as_ref().map(|_| vm::Boot { attempt: attempt.token() });
         let vm = hypervisor.map(|hypervisor| VmThread::spawn(attempt.dir.clone(), hypervisor, inbox.clone()));
         let prober = probe::spawn(attempt.clone(), cgroup_path.clone(), inbox.clone());
@@ -92,6 +100,10 @@ impl Program {
         for pid in all.filter(|pid| getpgid(Some(*pid)).is_ok_and(|group| group != self.pid)) {
             let _ = kill(pid, signal);
         }
+    }
+
+    pub(super) fn set_frozen(&self, is_frozen: bool) {
+        self.cgroup.iter().for_each(|group| group.set_frozen(is_frozen));
     }
 
     pub(super) fn is_vm(&self) -> bool {

@@ -64,7 +64,7 @@ pub(super) fn room(dir: &Path) -> io::Result<u64> {
 }
 
 /// Checks that the file system of `dir` has room for `bytes` more.
-pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
+pub(crate) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
     let free = space(dir)?.0;
     if bytes.saturating_add(SPARE) > free {
         let text = format!(

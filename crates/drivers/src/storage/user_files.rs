@@ -220,6 +220,16 @@ impl NewFile {
     }
 }
 
+impl Write for NewFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        Self::write(self, bytes).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.iter_mut().try_for_each(Write::flush)
+    }
+}
+
 impl Drop for NewFile {
     fn drop(&mut self) {
         // Remove the incomplete file before closing it, while it is still locked.

@@ -8,7 +8,7 @@
 //!   volumes/<name>/manifest.json   missing if only a released version has used the volume
 //!   volumes/<name>/suspended       the tag of suspended memory; released versions read and write it, too
 //!   volumes/<name>/<sha-256>       its kernel or initial ramdisk, linked so that it restarts without a server
-//!   volumes/<name>.new             being created from an image
+//!   volumes/<name>.new             being created from an image or a backup; or a capture
 //!   volumes/<name>.partial         being received from another worker
 //!   volumes/<name>.removed         being deleted
 //! ```
@@ -347,7 +347,7 @@ fn read_checkpoint(partial: &Path) -> Checkpoint {
 }
 
 /// A service's volume may have millions of files, so this syncs its whole file system.
-fn sync_tree(dir: &Path) -> io::Result<()> {
+pub(crate) fn sync_tree(dir: &Path) -> io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(dir)?)?)
 }
 

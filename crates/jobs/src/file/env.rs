@@ -14,7 +14,7 @@ use toml::de::{DeTable, DeValue};
 use super::Origin;
 
 /// The keys of task and job files. In TOML, a line below `[env]` belongs to that table.
-const SETTINGS: &str = "after artifacts command count cpu cpu_max deployment dir disk exclusive features health image kill_grace kill_signal \
+const SETTINGS: &str = "after artifacts backup capture command count cpu cpu_max deployment dir disk exclusive features health image kill_grace kill_signal \
     memory memory_max missed mounts name no_rerun overlap pids_max ports publish retries role rule run run_as spread timeout \
     disconnect namespace needs network timezone update volumes volumes_of wasm when";
 

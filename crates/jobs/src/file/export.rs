@@ -5,8 +5,8 @@ use cairn_model::proto::v1::artifact::Kind;
 use cairn_model::proto::v1::health_check::Way;
 use cairn_model::proto::v1::template::OnChange;
 use cairn_model::proto::v1::{
-    Artifact, ContainerNetwork, Guest, HealthCheck, Image, JobSpec, JobStep, Limits, Mount, Package, Port, Service,
-    TaskOptions, TaskSpec, Template, Update, Wasm,
+    Artifact, BackupPolicy, BackupRetention, Capture, ContainerNetwork, EnvVar, Guest, HealthCheck, Image, JobSpec,
+    JobStep, Limits, Mount, Package, Port, Service, TaskOptions, TaskSpec, Template, Update, Wasm,
 };
 use cairn_model::rules::namespace;
 use cairn_model::rules::secret::{SECRET_OPEN, SECRET_OPEN_ESCAPED, has_secrets};
@@ -17,7 +17,8 @@ use super::{Detached, blob, placement, read_job};
 
 /// The file of a specification. It names blobs in place of paths and URLs.
 pub fn export(spec: &JobSpec) -> Table {
-    let JobSpec { name, schedule, timezone, steps, skip_missed, overlap, service, images: _, folder: _ } = spec.clone();
+    let JobSpec { name, schedule, timezone, steps, skip_missed, overlap, service, images: _, folder: _, backup } =
+        spec.clone();
     let (within, name) = namespace::split(&name);
     let run = if service.is_some() {
         "always"
@@ -33,7 +34,8 @@ pub fn export(spec: &JobSpec) -> Table {
         .set("timezone", timezone)
         .some("missed", skip_missed.then_some("skip"))
         .some("overlap", overlap.then_some("allow"))
-        .and(service.map(of_service));
+        .and(service.map(of_service))
+        .some("backup", backup.map(of_backup));
     let mut keys = match &steps[..] {
         [only] if only.name.is_empty() => keys.and(Some(of_step(only.clone()))).set("name", name),
         _ => keys.set("step", Table::from_iter(steps.into_iter().map(|it| (it.name.clone(), of_step(it).into())))),
@@ -148,6 +150,20 @@ fn of_step(JobStep { name: _, task, after, when_failed, options, workflow }: Job
 fn of_task(task: TaskSpec, options: &TaskOptions) -> Keys {
     let TaskSpec { name, command, env, resources, features, timeout_ms, retries, kill_grace_ms } = task;
     let reserved = resources.unwrap_or_default();
+    keys()
+        .set("name", name)
+        .set("command", Vec::from_iter(command.into_iter().skip(options.wasm().is_some().into())))
+        .set("cpu", cpus(reserved.cpu_milli))
+        .set("memory", size(options.guest.as_ref().map_or(reserved.memory_bytes, |guest| guest.memory_bytes)))
+        .amount("disk", reserved.disk_bytes, size)
+        .set("features", features)
+        .amount("timeout", timeout_ms, time)
+        .set("retries", retries)
+        .amount("kill_grace", kill_grace_ms, time)
+        .set("env", of_env(env, options))
+}
+
+fn of_env(env: Vec<EnvVar>, options: &TaskOptions) -> Table {
     let escaped = |text: &str| text.replace(SECRET_OPEN, SECRET_OPEN_ESCAPED);
     let plain = env.into_iter().map(|it| (it.name, escaped(&it.value).replace("{key:", "\\{key:")));
     let secrets = options.secrets.iter().map(|it| {
@@ -159,17 +175,43 @@ fn of_task(task: TaskSpec, options: &TaskOptions) -> Keys {
         };
         (it.variable.clone(), text)
     });
+    Table::from_iter(plain.chain(secrets).map(|(name, value)| (name, value.into())))
+}
+
+fn of_backup(policy: BackupPolicy) -> Keys {
+    let BackupPolicy {
+        schedule,
+        timezone,
+        repository,
+        keep,
+        env,
+        secrets,
+        precedes_updates,
+        freeze_limit_ms,
+        timeout_ms,
+    } = policy;
+    let of_keep = |BackupRetention { last, hourly, daily, weekly, monthly, yearly }| {
+        keys()
+            .set("last", last)
+            .set("hourly", hourly)
+            .set("daily", daily)
+            .set("weekly", weekly)
+            .set("monthly", monthly)
+            .set("yearly", yearly)
+    };
     keys()
-        .set("name", name)
-        .set("command", Vec::from_iter(command.into_iter().skip(options.wasm().is_some().into())))
-        .set("cpu", cpus(reserved.cpu_milli))
-        .set("memory", size(options.guest.as_ref().map_or(reserved.memory_bytes, |guest| guest.memory_bytes)))
-        .amount("disk", reserved.disk_bytes, size)
-        .set("features", features)
+        .set("run", schedule)
+        .set("timezone", timezone)
+        .set("to", repository)
+        .some("before", precedes_updates.then_some("update"))
+        .amount("freeze_limit", freeze_limit_ms, time)
         .amount("timeout", timeout_ms, time)
-        .set("retries", retries)
-        .amount("kill_grace", kill_grace_ms, time)
-        .set("env", Table::from_iter(plain.chain(secrets).map(|(name, value)| (name, value.into()))))
+        .some("keep", keep.map(of_keep))
+        .set("env", of_env(env, &TaskOptions { secrets, ..TaskOptions::default() }))
+}
+
+fn of_capture(Capture { freeze_limit_ms }: Capture) -> Value {
+    if freeze_limit_ms == 0 { true.into() } else { time(freeze_limit_ms).into() }
 }
 
 fn of_options(options: TaskOptions) -> Keys {
@@ -196,6 +238,8 @@ fn of_options(options: TaskOptions) -> Keys {
         volumes_of,
         network,
         project,
+        capture,
+        backup: _,
     } = options;
     let Limits { memory_max, pids_max, cpu_max_milli } = limits.unwrap_or_default();
     keys()
@@ -212,6 +256,7 @@ fn of_options(options: TaskOptions) -> Keys {
         .set("ports", ports)
         .set("volumes", volumes)
         .set("volumes_of", volumes_of)
+        .some("capture", capture.map(of_capture))
         .and(scheduling.and_then(|rules| Table::try_from(placement::json(&rules)).ok()).map(Keys))
         .some("network", network.map(of_network))
         .some("health", health.map(of_health))

@@ -56,6 +56,8 @@ pub(super) struct JobKeys {
     /// Jobs that `cairn apply` deploys first. Those in `volumes_of`, `affinity` and a template's `service()` come first
     /// too, unless that makes a cycle.
     needs: Vec<String>,
+    /// Backups of the volumes of a service or a VM.
+    backup: Option<super::backup::BackupFile>,
     /// Steps by name, in place of one command.
     #[schemars(with = "BTreeMap<String, Step>")]
     step: Option<Table>,
@@ -95,6 +97,9 @@ pub(super) struct StepTaskKeys {
     volumes: Vec<String>,
     /// Instance whose volumes to use, such as "db/0".
     volumes_of: String,
+    /// Use a private copy of one moment of those volumes. A time in place of `true` is the freeze limit.
+    #[schemars(with = "Either<bool, String>")]
+    capture: Option<Value>,
     /// Files to render, by name.
     #[schemars(with = "BTreeMap<String, TemplateFile>")]
     template: Table,
@@ -171,8 +176,18 @@ pub fn read_job(
         update.before = package.locate(std::mem::take(&mut update.before), origin)?;
         env::warn_of_hook(origin, &update.before, &task.env, &options.clone().unwrap_or_default());
     }
-    let spec =
-        JobSpec { name, schedule, timezone: keys.timezone, steps, skip_missed, overlap, service, ..JobSpec::default() };
+    let backup = keys.backup.map(|backup| backup.read(origin)).transpose()?;
+    let spec = JobSpec {
+        name,
+        schedule,
+        timezone: keys.timezone,
+        steps,
+        skip_missed,
+        overlap,
+        service,
+        backup,
+        ..JobSpec::default()
+    };
     Ok(Draft { spec, namespace: keys.namespace, packages, keeps_count, needs: keys.needs, unknown_vars })
 }
 
@@ -227,7 +242,7 @@ impl StepReader<'_> {
 
     fn read_task(&mut self, step: JobStep, mut table: Table) -> Result<JobStep, Fault> {
         let origin = self.origin;
-        let StepTaskKeys { ports, health, volumes, volumes_of, template, vm } = take_fields(&mut table)?;
+        let StepTaskKeys { ports, health, volumes, volumes_of, capture, template, vm } = take_fields(&mut table)?;
         let Ports { ports, forwards, mappings } = Ports::read(ports, &table, vm.is_some(), origin)?;
         let (health, may_lack_check) = read_health(health, table.contains_key("image"))?;
         let templates = template::read_all(template, origin, &mut self.vars)?;
@@ -243,6 +258,7 @@ impl StepReader<'_> {
             health,
             volumes,
             volumes_of,
+            capture: super::backup::read_capture(capture)?,
             templates,
             ..file.take_options(origin)?.unwrap_or_default()
         };

@@ -9,6 +9,7 @@
 //! and of `docs/reference/job-file.md`.
 
 pub mod artifact;
+mod backup;
 pub mod blob;
 mod env;
 mod export;

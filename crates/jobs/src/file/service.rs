@@ -14,7 +14,7 @@ use super::keys::take_fields;
 use super::schema::Either;
 use crate::units::{Amount, span, span_or_off};
 
-fn millis(
+pub(super) fn millis(
     key: &str,
     amount: Option<Amount>,
     parse: fn(&str) -> Result<Duration, String>,

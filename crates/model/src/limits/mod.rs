@@ -1,12 +1,14 @@
 //! Every bound of the system by name. Relations between them are asserted when the crate is compiled.
 
 mod actors;
+mod backups;
 mod runs;
 
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 pub use self::actors::*;
+pub use self::backups::*;
 pub use self::runs::*;
 
 /// Largest request that changes keys, encoded, in bytes (etcd's default, too).

@@ -70,6 +70,7 @@ named! {
         ServiceBlocked = "service_blocked",
         ServiceImpaired = "service_impaired",
         UpdateRolledBack = "update_rolled_back",
+        VolumeBackup = "volume_backup",
         TasksWait = "tasks_wait",
         RunsStuck = "runs_stuck",
         RunsWithoutHost = "runs_without_host",

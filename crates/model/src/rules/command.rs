@@ -70,6 +70,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::RaiseFormat(_)
         | command::Kind::SetCalendar(_)
         | command::Kind::StartJobRun(_)
+        | command::Kind::ScheduleBackup(_)
         | command::Kind::ChangeInstances(_)
         | command::Kind::ExpireTuples(_)
         | command::Kind::NoteLeader(_)
@@ -108,6 +109,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::ReportAway(report) => service::check_away(report),
         command::Kind::Repair(repair) => damage::check(repair).map(drop),
         command::Kind::ChangeSecret(change) => super::secret::check_change(change),
+        command::Kind::RunBackup(request) => super::backup::check_request(request),
         command::Kind::ReserveBlob(blob) => super::namespace::quota::check_blob(blob),
         command::Kind::ChangeNetwork(change) => network::check(change),
         command::Kind::DecideCopy(_) | command::Kind::DeleteVolume(_) => Ok(()),

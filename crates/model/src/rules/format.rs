@@ -75,6 +75,8 @@ pub const SIZED_VOLUMES: u32 = 9;
 pub const SHRINKING_EXECUTORS: u32 = 9;
 /// The first format with sealed secrets.
 pub const SECRETS: u32 = 9;
+/// The first format with captures and backups of volumes.
+pub const BACKUPS: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

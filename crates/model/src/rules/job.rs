@@ -75,6 +75,7 @@ pub fn check_spec(spec: Option<&JobSpec>) -> Result<&JobSpec, Reject> {
     if let Some(names) = circle(&spec.steps) {
         return invalid("after", format!("the steps {names} wait for each other"));
     }
+    super::backup::check_job(spec)?;
     scheduling::check_job(spec)?;
     service::check(spec).map(|()| spec)
 }
@@ -101,6 +102,7 @@ fn circle(steps: &[JobStep]) -> Option<String> {
 /// Names the invalid field.
 pub fn check_put(put: &v1::PutJob) -> Result<(), Reject> {
     let spec = check_spec(put.spec.as_ref())?;
+    spec.backup.iter().try_for_each(super::backup::check_schedule)?;
     if spec.schedule.is_empty() {
         return if spec.timezone.is_empty() { Ok(()) } else { invalid("timezone", "given without a schedule".into()) };
     }

@@ -197,6 +197,8 @@ use self::Visibility::Visible;
         Kind::Repair(_)          => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 8),
         Kind::DeclareDead(_)     => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::ChangeSecret(it)   => row(User,                                      of_secret(it), Applied, Single,  SHORT,           Visible, 9),
+        Kind::RunBackup(_)       => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, 9),
+        Kind::ScheduleBackup(_)  => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
             let growth = all().map(|one| one.growth).max().unwrap_or(Growth::None);
@@ -224,6 +226,7 @@ fn of_job(put: &PutJob) -> u32 {
         || schedule::is_extended(&spec.schedule)
         || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
+        () if spec.backup.is_some() => format::BACKUPS,
         () if options().any(|it| task::understanding(Some(it)) >= task::SECRETS) => format::SECRETS,
         () if options().any(|it| task::understanding(Some(it)) >= task::DISCONNECT) => format::DISCONNECT,
         () if spec.service.iter().flat_map(|it| &it.update).any(|it| it.before_timeout_ms > 0) => format::RELEASES,

@@ -7,6 +7,7 @@ mod access;
 pub mod actor;
 pub mod alarm;
 pub mod auth;
+pub mod backup;
 pub mod command;
 pub mod credential;
 pub mod damage;

@@ -36,11 +36,14 @@ pub const DISCONNECT: u32 = 4;
 pub const TREES: u32 = 4;
 /// The capability level for sealed secrets.
 pub const SECRETS: u32 = 5;
+/// The capability level for captures and backups.
+pub const BACKUPS: u32 = 5;
 
 /// The capability level that a worker needs to run a task with these options.
 pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
     match options {
         None => 0,
+        Some(options) if options.capture.is_some() || options.backup.is_some() => BACKUPS,
         Some(options) if super::secret::used(options).next().is_some() => SECRETS,
         Some(options) if is_of_format_8(options) => DISCONNECT,
         Some(options) if is_of_format_7(options) => VOLUMES,
@@ -241,6 +244,7 @@ pub fn check_options(options: Option<&v1::TaskOptions>) -> Result<(), Reject> {
         );
     }
     template::check(&options.templates, options.image().is_some())?;
+    super::backup::check_options(options)?;
     package::check(options)?;
     options.scheduling.iter().try_for_each(scheduling::check)?;
     if !options.project.is_empty() {

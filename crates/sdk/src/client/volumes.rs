@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use cairn_model::error::Reject;
+use cairn_model::ids::TaskId;
 use cairn_model::limits::MESSAGE_BYTES_MAX;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::volumes_client::VolumesClient;
 use cairn_model::proto::v1::{
     DecideCopy, DeleteVolume, DescribeVolume, GetVolume, ListVolumes, ListVolumesReply, OrderVolume, ReadVolume,
-    Volume, VolumeContents, VolumeFile, VolumeOrder, VolumePiece, WriteVolume, query_reply, query_request, reply,
+    RunBackup, Volume, VolumeContents, VolumeFile, VolumeOrder, VolumePiece, WriteVolume, query_reply, query_request,
+    reply,
 };
 use cairn_model::rules::format;
 use cairn_model::rules::kind::traits;
@@ -64,6 +66,23 @@ impl Client {
             }
             watch(&volume);
             self.pause(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Starts a task that stores, lists or restores the backups of a volume, and returns its id. A restore takes effect
+    /// when that task succeeds.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. `Invalid` before the cluster has reached format 9.
+    pub async fn run_backup(&self, mut request: RunBackup) -> Result<TaskId, ClientError> {
+        self.check_format(format::BACKUPS).await?;
+        request.owner = self.qualified(&request.owner);
+        if !request.source.is_empty() {
+            request.source = self.qualified(&request.source);
+        }
+        match self.execute(Kind::RunBackup(request)).await? {
+            reply::Kind::RunBackup(reply) => Ok(TaskId(reply.task)),
+            other => Err(unexpected(&other)),
         }
     }
 

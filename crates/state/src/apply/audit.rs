@@ -101,6 +101,12 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         Kind::ChangeSecret(it) => entry(&format!("secret {}", words(it.verb().as_str_name(), "VERB_")), &it.name, ""),
         Kind::DeclareDead(it) => entry("worker declare-dead", it.worker.to_string(), ""),
         Kind::Repair(it) => entry("cluster repair", &it.delete, if it.delete.is_empty() { "" } else { "delete" }),
+        Kind::RunBackup(it) => match it.verb() {
+            v1::BackupVerb::Store => entry("volume backup", &it.owner, ""),
+            v1::BackupVerb::Restore => entry("volume restore", &it.owner, format!("{} {}", it.source, it.id).trim()),
+            v1::BackupVerb::List | v1::BackupVerb::Unspecified => entry("volume backups", &it.owner, ""),
+        },
+        Kind::ScheduleBackup(_) => return Ok(None),
         Kind::DeleteVolume(delete) => entry("volume delete", &delete.name, ""),
         Kind::DecideCopy(v1::DecideCopy { worker, copy, adopts }) => {
             let action = if *adopts { "volume adopt" } else { "volume discard" };

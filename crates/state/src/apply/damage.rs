@@ -49,6 +49,7 @@ pub(crate) fn refusal(apply: &mut Apply<'_>, kind: &Kind) -> Result<Option<Rejec
         Kind::ChangeInstances(it) => Subject::Job(it.job.clone()),
         Kind::RevertJob(it) => Subject::Job(it.name.clone()),
         Kind::OrderVolume(it) => Subject::Job(it.job.split('/').next().unwrap_or_default().into()),
+        Kind::RunBackup(it) => Subject::Job(cairn_model::rules::backup::job_of(&it.owner).into()),
         Kind::ChangeRun(it) => Subject::Run(it.workflow.clone(), it.id.clone()),
         _ => return Ok(None),
     };

@@ -11,7 +11,7 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
     use v1::change_access::Change::{CreateNamespace, CreateToken, UpdateNamespace};
     use v1::command::Kind;
     if !apply.has(SECRETS) {
-        drop_secrets(command);
+        drop_format_9(command);
     }
     if apply.has(CONTAINMENT) {
         return;
@@ -88,9 +88,13 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
     }
 }
 
-fn drop_secrets(command: &mut v1::Command) {
+fn drop_format_9(command: &mut v1::Command) {
+    let of_manifest = |manifest: &mut v1::Manifest| manifest.first_name.clear();
     let of_options = |options: &mut v1::TaskOptions| {
         options.secrets.iter_mut().for_each(|secret| secret.name.clear());
+        options.capture = None;
+        options.backup = None;
+        options.guest.iter_mut().flat_map(|guest| &mut guest.imported).for_each(of_manifest);
         for template in &mut options.templates {
             template.secrets.clear();
             template.optional_secrets.clear();
@@ -100,6 +104,10 @@ fn drop_secrets(command: &mut v1::Command) {
         Some(v1::command::Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
         Some(v1::command::Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {
             spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);
+            spec.backup = None;
+        }
+        Some(v1::command::Kind::ReportVolumes(report)) => {
+            report.volumes.iter_mut().flat_map(|it| &mut it.manifest).for_each(of_manifest);
         }
         _ => {}
     }

@@ -90,6 +90,7 @@ fn go(apply: &mut Apply<'_>, task: &mut Task, from: Option<TaskPhase>, to: TaskP
             apply.head.tasks_ended += 1;
             ENDED.put(&mut apply.rows, apply.head.tasks_ended, &id)?;
             workflow::on_task_ended(apply, task)?;
+            volume::backups::on_task_ended(apply, task)?;
             forget_ended(apply)
         }
     }

@@ -214,6 +214,8 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
         command::Kind::ReportVolumes(report) => answer(volume::report(apply, report)?, reply::Kind::ReportVolumes),
         command::Kind::DecideCopy(decide) => answer(volume::decide(apply, decide)?, reply::Kind::DecideCopy),
         command::Kind::ChangeNetwork(change) => answer(network::change(apply, change)?, reply::Kind::ChangeNetwork),
+        command::Kind::RunBackup(it) => answer(volume::backups::run(apply, it)?, reply::Kind::RunBackup),
+        command::Kind::ScheduleBackup(it) => Ok(reply::Kind::RunBackup(volume::backups::schedule(apply, it)?)),
         command::Kind::DeleteVolume(delete) => answer(volume::delete(apply, delete)?, reply::Kind::DeleteVolume),
         command::Kind::ControlJob(control) => answer(job::control(apply, control)?, reply::Kind::ControlJob),
         command::Kind::ReportAway(report) => answer(service::report_away(apply, report)?, reply::Kind::ReportAway),

@@ -54,7 +54,8 @@ pub(crate) fn user_of(rows: &impl Read, secret: &str) -> Result<Option<String>, 
     for job in namespace::store::jobs_of(rows, within)?.into_iter().filter(|job| !job.removed) {
         let specs = job::active_specs(rows, &job)?;
         let options = specs.iter().flat_map(|spec| &spec.steps).flat_map(|step| &step.options);
-        if options.flat_map(used).any(|other| other == name) {
+        let of_backups = specs.iter().flat_map(|spec| &spec.backup).flat_map(|it| &it.secrets).map(|it| &it.name);
+        if options.flat_map(used).chain(of_backups).any(|other| other == name) {
             return Ok(Some(job.name));
         }
     }

@@ -90,7 +90,9 @@ pub fn is_available(worker: &Worker, now: ClusterTime) -> bool {
 /// Whether a worker can be assigned this task. An instance keeps running beside its volume until a drain has moved that.
 pub fn takes(worker: &Worker, task: &Task, now: ClusterTime) -> bool {
     let is_draining = worker.status() == WorkerStatus::Draining && since_renewal(worker, now) < WORKER_LEASE;
-    is_available(worker, now) || is_draining && drain::holds(worker, task)
+    // A database that stays on a draining worker still needs its backups.
+    let stays = drain::holds(worker, task) || cairn_model::rules::backup::storing(task).is_some();
+    is_available(worker, now) || is_draining && stays
 }
 
 /// A worker's unreserved resources.

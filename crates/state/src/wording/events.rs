@@ -120,6 +120,14 @@ codes! {
     /// `home` is a worker's id.
     VolumeAdopted { volume: &'a str, generation: u64, home: u64 } = "volume_adopted", "adopted"
         => format!("the volume {volume} of generation {generation} on worker {home}");
+    BackupStarted { owner: &'a str, task: u64 } = "backup_started", "backing up"
+        => format!("the volume of {owner}, in task {task}");
+    BackupStored { owner: &'a str } = "backup_stored", "backed up" => format!("the volume of {owner}");
+    BackupFailed { owner: &'a str, task: u64, reason: &'a str } = "backup_failed", "backup failed"
+        => format!("the volume of {owner}, in task {task}: {reason}");
+    /// By a restore, or by the adoption of a copy. The old volume is kept.
+    VolumeReplaced { owner: &'a str, volume: &'a str, home: u64 } = "volume_replaced", "replaced"
+        => format!("{owner} goes on with the volume {volume} on worker {home}");
     VolumeDeleted { volume: &'a str, instance: &'a str } = "volume_deleted", "volume deleted"
         => format!("{volume} of {instance}");
     OrderDone { order: OrderFacts<'a> } = "order_done", "order done" => order.to_string();

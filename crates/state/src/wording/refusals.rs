@@ -45,6 +45,26 @@ codes! {
     SealingKeyMissing { member: u64 } = "sealing_key_missing", Reject::Conflict
         => format!("member {member} lacks the cluster's sealing key. Each server needs the same file as its --sealing-key; \
                     see `cairn cluster status`, and docs/reference/secrets.md#the-sealing-key");
+    VolumeNotFound { owner: &'a str } = "volume_not_found", Reject::NotFound => format!("the volume of {owner}");
+    NoBackupPolicy { job: &'a str } = "no_backup_policy", Reject::Conflict
+        => format!("there is no job {job} with the key `backup`; deploy one, or give its file to a list or a restore with --file");
+    NoVolumeOwner { owner: &'a str } = "no_volume_owner", Reject::Conflict
+        => format!("{owner} is neither a VM nor an instance with a volume of its own, such as db/0; see: cairn volume list");
+    BackupUnderWay { owner: &'a str, task: u64 } = "backup_under_way", Reject::Conflict
+        => format!("a backup of {owner} is under way; to wait for it: cairn task logs --follow {task}");
+    RestoreUnderWay { owner: &'a str, task: u64 } = "restore_under_way", Reject::Conflict
+        => format!("a restore of {owner} is under way; to cancel it: cairn task stop {task}");
+    TooManyRestores { limit: u64 } = "too_many_restores", Reject::Conflict
+        => format!("{limit} lists and restores of backups are under way, which is the limit; see: cairn task list");
+    TooManyVolumes { limit: u64 } = "too_many_volumes", Reject::Conflict
+        => format!("services have {limit} volumes, which is the limit; delete some");
+    NoResticWorker { worker: u64 } = "no_restic_worker", Reject::Conflict => match worker {
+        0 => "no worker that is online has restic; install it on one, and see: cairn worker list".into(),
+        _ => format!("worker {worker} is not online, or lacks restic; name another with --worker, and see: cairn worker list"),
+    };
+    NoRestoreTarget { owner: &'a str, reason: String } = "no_restore_target", Reject::Conflict
+        => format!("{owner} could not run on a restored volume: {reason}");
+
     WorkerNotFound { worker: u64 } = "worker_not_found", Reject::NotFound => format!("worker {worker}");
     WorkerHasLease { worker: u64 } = "worker_has_lease", Reject::Conflict
         => format!("worker {worker} still has its lease; turn its machine off, and wait until it is listed as offline");

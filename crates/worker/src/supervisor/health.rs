@@ -87,6 +87,11 @@ impl Schedule {
         self.next.take_if(|next| now >= *next).is_some()
     }
 
+    /// Discards the probe that was in flight, and makes the next one due.
+    pub(super) fn repeat(&mut self, now: Monotonic) {
+        self.next = Some(now);
+    }
+
     pub(super) fn record(&mut self, now: Monotonic, result: Result<(), String>) -> Status {
         let is_healthy = self.verdict.note(now, result.is_ok());
         self.has_been_healthy |= is_healthy;

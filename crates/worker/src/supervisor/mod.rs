@@ -80,6 +80,10 @@ pub enum Event {
     },
     /// The result of [`Effect::Probe`].
     Probed(Result<(), String>),
+    /// A [capture](crate::capture) asks to freeze the program for at most this long. One that does not run is not frozen.
+    Freeze(Duration),
+    /// That capture has ended or died.
+    Thaw,
     /// An event for the VM's sequencer.
     Vm(vm::Event),
     /// The program's first process has exited. Others may remain.
@@ -123,6 +127,8 @@ pub enum Effect {
     Kill,
     /// Send the signal of its templates to the program's first process.
     Reload,
+    /// Freeze all of the attempt's processes, or with `false` thaw them.
+    SetFrozen(bool),
     /// Run the health check once, within its timeout.
     Probe,
     /// Record the attempt's health status for the worker.
@@ -150,6 +156,10 @@ pub struct Supervisor {
     /// The files that the program has read, and those that there are.
     files: [Option<u64>; 2],
     next_reload: Monotonic,
+    /// When the program is thawed, if it is frozen.
+    thaw_at: Option<Monotonic>,
+    /// The program was frozen since the last probe began.
+    is_probe_void: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -175,6 +185,8 @@ impl Supervisor {
             has_main_exited: false,
             files: [None; 2],
             next_reload: now,
+            thaw_at: None,
+            is_probe_void: false,
         }
     }
 
@@ -211,6 +223,15 @@ impl Supervisor {
                 // The fault is this machine's, so it does not count as a failure of the task.
                 _ => return self.give_up(Reason::Lost, error),
             },
+            Event::Freeze(limit) => {
+                if matches!(self.phase, Phase::Running { .. }) && self.thaw_at.is_none() {
+                    self.thaw_at = Some(now + limit);
+                    self.is_probe_void = true;
+                    effects.push(Effect::SetFrozen(true));
+                }
+            }
+            Event::Thaw => effects.extend(self.thaw_at.take().map(|_| Effect::SetFrozen(false))),
+            Event::Probed(Err(_)) if self.is_probe_void => self.health.iter_mut().for_each(|it| it.repeat(now)),
             Event::Probed(result) => {
                 effects.extend(self.health.as_mut().map(|health| Effect::PublishHealth(health.record(now, result))));
             }
@@ -234,9 +255,10 @@ impl Supervisor {
             return self.start(now, next_try);
         }
         effects.extend(self.begin_stop(now));
+        effects.extend(self.thaw_if_due(now));
         effects.extend(self.withdraw());
         effects.extend(self.kill_if_due(now));
-        if !self.has_killed && !self.has_main_exited {
+        if !self.has_killed && !self.has_main_exited && self.thaw_at.is_none() {
             effects.extend(self.reload_if_due(now));
             effects.extend(self.vm.iter_mut().flat_map(|vm| vm.poll(now)).map(Effect::Vm));
             effects.extend(self.probe_if_due(now));
@@ -265,10 +287,18 @@ impl Supervisor {
         }
     }
 
+    /// A frozen program could not handle the request to stop.
+    fn thaw_if_due(&mut self, now: Monotonic) -> Option<Effect> {
+        let is_stopping = matches!(self.phase, Phase::Stopping { .. });
+        self.thaw_at.take_if(|at| is_stopping || now >= *at).map(|_| Effect::SetFrozen(false))
+    }
+
     /// A guest that does not run fails its probe, whatever the probe would find.
     fn probe_if_due(&mut self, now: Monotonic) -> Option<Effect> {
         let health = self.health.as_mut()?;
-        health.poll(now).then(|| match self.vm.as_ref().and_then(|vm| vm.not_running(now)) {
+        let is_due = health.poll(now);
+        self.is_probe_void &= !is_due;
+        is_due.then(|| match self.vm.as_ref().and_then(|vm| vm.not_running(now)) {
             Some(why) => Effect::PublishHealth(health.record(now, Err(why))),
             None => Effect::Probe,
         })

@@ -51,6 +51,13 @@ async fn settled(client: &Client, owner: &str) -> Result<Option<Volume>, Failure
 /// Why an instance's volume must be left alone, if it may be in use.
 fn in_use(owner: &str, reply: &GetJobReply, volume: Option<&Volume>) -> Option<String> {
     let job = instance_of(owner).map_or(owner, |(job, _)| job);
+    let is_silent = |task: &&Task| name(task) == owner && task.instance.as_ref().is_some_and(|it| it.silent);
+    if let Some(attempt) = reply.instances.iter().filter(is_silent).find_map(cairn_model::rules::task::current) {
+        let worker = attempt.worker;
+        return Some(format!(
+            "{owner} may still run on worker {worker}, which is unreachable; if that is gone for good: cairn cluster remove {worker}"
+        ));
+    }
     if reply.instances.iter().any(|task| name(task) == owner && !is_ended(task)) {
         return Some(format!(
             "{owner} has not ended; stop its job or scale that down first, and wait: cairn job status {job}"
@@ -95,7 +102,7 @@ pub(super) async fn export(client: &Client, owner: &str, path: &Path) -> Result<
     let volume = settled(client, owner).await?.filter(|volume| volume.is_made);
     let volume = volume.ok_or_else(|| refuse("it has none; see: cairn volume list".into()))?;
     if let Some(why) = in_use(owner, &job_of(client, owner).await?, Some(&volume)) {
-        return Err(refuse(format!("{why}. To back it up while it runs, use a job with volumes_of")));
+        return Err(refuse(format!("{why}. To back it up while it runs, give its job the key `backup`")));
     }
     check_worker(&client.list_workers().await?, volume.home).map_err(refuse)?;
     let what = || format!("write {}", path.display());

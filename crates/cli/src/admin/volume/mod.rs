@@ -1,6 +1,7 @@
 //! `cairn volume`: the volumes of VMs and services, and their copies on the workers.
 
 mod archive;
+pub(crate) mod backups;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,8 +10,8 @@ use cairn_jobs::volume::{Row, rows};
 use cairn_jobs::worker::WorkerName;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::{DecideCopy, ListVolumesReply, Volume};
+use cairn_model::rules::namespace;
 use cairn_model::rules::publish::is_fit;
-use cairn_model::rules::{namespace, task};
 use cairn_sdk::client::{Client, ClientError};
 use clap::Subcommand;
 use serde_json::json;
@@ -47,6 +48,22 @@ pub enum VolumeCommand {
         #[arg(long, conflicts_with = "to")]
         cancel: bool,
     },
+    /// Back a volume up now, to the repository in its job's key `backup`
+    #[command(after_help = "Example:\n  cairn volume backup db/0")]
+    Backup {
+        /// Name of the volume, of its instance such as db/0, or of its VM
+        name: String,
+    },
+    /// List the backups of an instance or a VM in its repository
+    #[command(after_help = "Examples:\n  cairn volume backups db/0\n  cairn volume backups db/0 --file db.toml")]
+    Backups(backups::Selection),
+    /// Replace the volume of an instance or a VM by a backup, and keep the old one
+    ///
+    /// The instance runs on until the backup is downloaded and verified, and then restarts on it. If its worker is dead,
+    /// another gets the volume.
+    #[command(after_help = "Examples:\n  cairn volume restore db/0\n  cairn volume restore db/0 --at 2h\n  \
+        cairn volume restore db/0 --as rehearsal/0\n  cairn volume restore db/0 --file db.toml")]
+    Restore(backups::Restore),
     /// Write the volume of a service's instance to a tar archive; the instance must have ended
     Export {
         /// Name of the volume or of its instance, such as db/0
@@ -106,7 +123,11 @@ impl VolumeCommand {
         let client = connection.client()?;
         // A name's own prefix takes precedence over the selected namespace.
         let client = match self {
-            Self::Status { name } | Self::Move { name, .. } | Self::Export { name, .. } | Self::Delete { name, .. }
+            Self::Status { name }
+            | Self::Backup { name }
+            | Self::Move { name, .. }
+            | Self::Export { name, .. }
+            | Self::Delete { name, .. }
                 if name.contains(':') =>
             {
                 client.in_namespace(namespace::of(name))
@@ -131,8 +152,13 @@ impl VolumeCommand {
                     *cancel,
                 )
                 .await?;
-                wait_for_start(&client, volume).await?;
+                if volume.place.is_some() && volume.attempt > 0 {
+                    wait_for_health(&client, volume).await?;
+                }
             }
+            Self::Backup { name } => backups::store(connection, &client, &find(&client, &all, name)?.owner()).await?,
+            Self::Backups(selection) => selection.list(connection).await?,
+            Self::Restore(restore) => restore.run(connection).await?,
             Self::Export { name, file } => {
                 let volume = find(&client, &all, name)?;
                 let owner = volume.owner();
@@ -175,16 +201,15 @@ impl VolumeCommand {
     }
 }
 
-/// Waits until an instance that a move has stopped is healthy again, and warns if it is not.
-async fn wait_for_start(client: &Client, volume: &Volume) -> Result<(), Failure> {
+/// Waits until the instance of a volume is healthy on it, and warns if it is not.
+async fn wait_for_health(client: &Client, volume: &Volume) -> Result<(), Failure> {
     let (owner, name) = (volume.owner(), &volume.job);
-    if volume.place.is_none() || volume.attempt == 0 {
-        return Ok(());
-    }
+    let uses_it =
+        |task: &cairn_model::proto::v1::Task| task.instance.as_ref().is_some_and(|it| it.volume == volume.name);
     for _ in 0..START_POLLS {
         let reply = client.get_job(name).await?;
         let is_stopped = reply.job.is_none_or(|job| job.stopped);
-        if is_stopped || reply.instances.iter().any(|it| task::name(it) == owner && is_fit(it)) {
+        if is_stopped || reply.instances.iter().any(|it| uses_it(it) && is_fit(it)) {
             return Ok(());
         }
         client.pause(Duration::from_millis(250)).await;
@@ -252,6 +277,7 @@ async fn list(client: &Client, output: Output, rows: &[Row<'_>]) {
                 "state": row.state(),
                 "used_bytes": row.used_bytes(),
                 "pending": pending(row),
+                "backed_up_ms": row.backed_up_ms(),
             })
         };
         return output::json(&rows.iter().map(one).collect());
@@ -266,13 +292,28 @@ async fn list(client: &Client, output: Output, rows: &[Row<'_>]) {
             Some(row.state().into()),
             row.used_bytes().map(bytes_text),
         ];
-        cells.map(|cell| cell.unwrap_or_else(|| "-".into())).to_vec()
+        let mut cells = cells.map(|cell| cell.unwrap_or_else(|| "-".into())).to_vec();
+        // Scripts read the columns of the simple output by their number.
+        cells.extend((output == Output::Table).then(|| last_backup(row)));
+        cells
     };
-    let head = ["VOLUME", "OWNER", "WORKER", "GENERATION", "STATE", "USED"];
+    let head = ["VOLUME", "OWNER", "WORKER", "GENERATION", "STATE", "USED", "LAST BACKUP"];
     output::table(output, &head, &rows.iter().map(one).collect::<Vec<_>>());
     for (row, text) in rows.iter().filter_map(|row| Some((row, pending(row)?))).filter(|_| output == Output::Table) {
         say!("{}", output::printable(format!("{}: {text}", row.name).as_bytes()));
     }
+}
+
+fn last_backup(row: &Row<'_>) -> String {
+    let Some(volume) = row.volume.filter(|volume| volume.home == row.worker) else { return "-".into() };
+    let age = match row.backed_up_ms().map(|time| cairn_sys::wall_ms().saturating_sub(time) / 1_000) {
+        None => "none".into(),
+        Some(seconds @ ..120) => format!("{seconds}s ago"),
+        Some(seconds @ ..7_200) => format!("{}m ago", seconds / 60),
+        Some(seconds @ ..172_800) => format!("{}h ago", seconds / 3_600),
+        Some(seconds) => format!("{}d ago", seconds / 86_400),
+    };
+    if volume.backup.as_ref().is_some_and(|it| it.failed_task > 0) { format!("{age}, failing") } else { age }
 }
 
 /// The VMs whose volumes are on a worker, each with its volume's name.

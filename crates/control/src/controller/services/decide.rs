@@ -219,9 +219,13 @@ impl<'a> Decision<'a> {
         Ok(())
     }
 
-    /// Starts `update.before` if it is due, and returns whether the newest version has to wait for a hook.
+    /// Starts `update.before` if it is due, and returns whether the newest version has to wait for a hook or a backup.
     fn run_hook(&mut self) -> Result<bool, Fault> {
         let view = self.view;
+        // The hook waits too, because it may migrate the data.
+        if !cairn_state::volume::backups::awaited(view.cluster.rows, view.job, view.spec)?.is_empty() {
+            return Ok(true);
+        }
         // The hook of a replaced version runs to its end: a migration is not interrupted, and two never overlap.
         let is_free = service::hook(view.cluster.rows, view.job)?.as_ref().is_none_or(task::is_ended);
         let Some(rollout) = view.job.rollout.as_ref().filter(|rollout| !rollout.hook_succeeded) else {

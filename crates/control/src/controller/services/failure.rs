@@ -9,6 +9,7 @@ use cairn_model::problems::exit_text;
 use cairn_model::proto::v1::Task;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::time::ClusterTime;
+use cairn_state::volume::backups;
 use cairn_state::{service, task};
 
 use super::decide::Decision;
@@ -58,6 +59,10 @@ impl Decision<'_> {
         let hook_error = view.job.rollout.as_ref().map(|rollout| &rollout.hook_error);
         let blocked =
             hook_error.into_iter().chain(view.job.status.as_ref().map(|it| &it.blocked)).find(|it| !it.is_empty());
+        if let (None, Some(volume)) = (blocked, backups::awaited(view.cluster.rows, view.job, view.spec)?.first()) {
+            let owner = volume.owner();
+            return Ok(Some(format!("the backup of {owner} has not started within {seconds} s; see: cairn task list")));
+        }
         Ok(Some(match (newest().find(|seen| !view.is_proven(seen)), blocked) {
             (_, Some(blocked)) => format!("no progress within {seconds} s: {blocked}"),
             (Some(seen), None) => {
@@ -162,6 +167,20 @@ impl ServiceView<'_> {
         Ok(true)
     }
 
+    /// Whether the update waits for a backup that runs, or has yet to get its turn. A backup that has its turn and cannot
+    /// start does not extend the deadline.
+    fn awaits_backup(&self) -> Result<bool, Fault> {
+        if self.job.rollout.as_ref().is_some_and(|rollout| !rollout.hook_error.is_empty()) {
+            return Ok(false);
+        }
+        for volume in backups::awaited(self.cluster.rows, self.job, self.spec)? {
+            if backups::live_task(self.cluster.rows, &volume)?.is_none_or(|it| task::current(&it).is_some()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// When the rollout began, or last created or placed an instance. `None` while it waits for something that has its
     /// own limit, or for an operator.
     fn last_progress(&self) -> Result<Option<ClusterTime>, Fault> {
@@ -183,7 +202,13 @@ impl ServiceView<'_> {
             || newest().any(|seen| !seen.is_silent() && task::progress(&seen.task).is_some());
         // The deadline of an old canary has long passed. Its end starts a new one.
         let is_canary_ending = has_canaries && self.instances.iter().any(|seen| seen.is_newest && is_ending(seen));
-        if is_hook_running || waits_for_end || is_canary_ending || awaits_operator || is_preparing {
+        if is_hook_running
+            || waits_for_end
+            || is_canary_ending
+            || awaits_operator
+            || is_preparing
+            || self.awaits_backup()?
+        {
             return Ok(None);
         }
         let of_instance = |seen: &Seen| {

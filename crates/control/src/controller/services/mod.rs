@@ -52,8 +52,8 @@ pub struct Services {
     known: BTreeMap<String, Known>,
     format: u32,
     passes: u64,
-    /// When the drains are looked at next.
-    drains_at: ClusterTime,
+    /// When the drains and the backups are looked at next.
+    volumes_at: ClusterTime,
     /// The last pass has left changed jobs for the next.
     pub is_behind: bool,
     /// Many renewals were late at the last pass, so it has decided for only one changed job.
@@ -164,12 +164,14 @@ impl Services {
             due.extend((!is_settled).then(|| command::plain(ROOT, Kind::ChangeInstances(change))));
             self.known.insert(job.name.clone(), Known { job, is_settled, workers, next, pass: self.passes });
         }
-        if soon >= self.drains_at {
-            self.drains_at = soon + decide::UNSETTLED_PERIOD;
+        if soon >= self.volumes_at {
+            self.volumes_at = soon + decide::UNSETTLED_PERIOD;
             for worker in cluster.workers.iter().filter(|worker| worker.drain_id > 0) {
                 let next = volume::drain::next(rows, worker, soon)?;
                 due.extend(next.map(|order| command::plain(ROOT, Kind::OrderVolume(order))));
             }
+            let backups = super::backups::due(head, rows)?;
+            due.extend(backups.into_iter().map(|backup| command::plain(ROOT, Kind::ScheduleBackup(backup))));
         }
         Ok(due)
     }

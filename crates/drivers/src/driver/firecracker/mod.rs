@@ -150,6 +150,10 @@ impl Driver for Firecracker {
         }
     }
 
+    fn volume(&self, attempt: &Attempt) -> Option<PathBuf> {
+        attempt.settings::<Settings>().ok().map(|settings| settings.vm.volume_dir())
+    }
+
     fn takes_variables(&self) -> bool {
         false
     }

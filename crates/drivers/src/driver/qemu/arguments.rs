@@ -65,6 +65,8 @@ pub(super) fn build(vm: &Settings, run: &Run<'_>) -> io::Result<Vec<String>> {
     add("-serial", "chardev:console");
     add("-chardev", &format!("socket,id=orders,fd={}", socket(QMP_SOCKET)?));
     add("-mon", "chardev=orders,mode=control");
+    add("-chardev", &format!("socket,id=captures,fd={}", socket(super::MIRROR_SOCKET)?));
+    add("-mon", "chardev=captures,mode=control");
     // The order of PCI devices decides their addresses, which saved memory depends on.
     add("-device", "virtio-rng-pci");
     if let Some((interface, tap)) = vm.interface.as_ref().zip(run.tap) {

@@ -129,6 +129,16 @@ impl Disk<'_> {
         self.run(&["convert", "-f", verify(image)?.format, "-O", "qcow2", &image.to_string_lossy()], &[])
     }
 
+    /// Creates the disk from a raw file, whatever its first bytes look like.
+    pub(crate) fn import_raw(&self, from: &Path) -> Result<(), String> {
+        self.run(&["convert", "-f", "raw", "-O", "qcow2", &from.to_string_lossy()], &[])
+    }
+
+    /// Writes what the guest sees to a sparse file.
+    pub(crate) fn export_raw(&self, to: &Path) -> Result<(), String> {
+        self.run(&["convert", "-f", "qcow2", "-O", "raw"], &[&to.to_string_lossy()])
+    }
+
     /// Creates a disk that only holds snapshots.
     pub(super) fn create_empty(&self) -> Result<(), String> {
         self.run(&["create", "-q", "-f", "qcow2"], &[&EMPTY_BYTES.to_string()])

@@ -9,6 +9,7 @@ mod disk;
 mod firewall;
 pub mod image;
 mod machine;
+mod mirror;
 mod qmp;
 
 use std::fs::{self, File};
@@ -37,6 +38,8 @@ use crate::storage::volumes::{DISK, create_parent, read_manifest, store_manifest
 
 /// The variable that gives the child the descriptor of the QMP socket.
 const QMP_SOCKET: &str = "CAIRN_ORDERS";
+/// The same for the second monitor, which serves captures.
+const MIRROR_SOCKET: &str = "CAIRN_CAPTURES";
 /// The variables with the descriptors on which frames go to the firewall, and come back.
 const FIREWALL_SOCKETS: [&str; 2] = ["CAIRN_FROM_GUEST", "CAIRN_TO_NETWORK"];
 /// The name of the disk's block node.
@@ -76,6 +79,11 @@ impl Driver for Qemu {
             Ok::<_, io::Error>(socket)
         };
         let qmp = Qmp::new(connect(QMP_SOCKET)?);
+        let mirror = Some(mirror::Mirror {
+            qmp: Qmp::new(connect(MIRROR_SOCKET)?),
+            is_connected: false,
+            volume: vm.volume_dir(),
+        });
         let firewall = match arguments::is_filtered(&vm) {
             true => Some((connect(FIREWALL_SOCKETS[0])?, connect(FIREWALL_SOCKETS[1])?)),
             false => None,
@@ -83,7 +91,15 @@ impl Driver for Qemu {
         let relay = Relay::bind(&vm)?;
         child.stdin(open_console(attempt)?);
         let is_isolated = !vm.loopback && !arguments::adds_network(&attempt.launch.command);
-        Ok(Some(Box::new(Control { qmp, firewall, relay, child_sockets, volume: vm.volume_dir(), is_isolated })))
+        Ok(Some(Box::new(Control {
+            qmp,
+            mirror,
+            firewall,
+            relay,
+            child_sockets,
+            volume: vm.volume_dir(),
+            is_isolated,
+        })))
     }
 
     fn prepare(&self, attempt: &Attempt, command: &[String]) -> Result<Command, String> {
@@ -123,6 +139,10 @@ impl Driver for Qemu {
         Ok(qemu)
     }
 
+    fn volume(&self, attempt: &Attempt) -> Option<PathBuf> {
+        attempt.settings::<Settings>().ok().map(|vm| vm.volume_dir())
+    }
+
     fn takes_variables(&self) -> bool {
         false
     }
@@ -135,6 +155,7 @@ impl Driver for Qemu {
 /// The shim's handle on QEMU and its volume.
 struct Control {
     qmp: Qmp,
+    mirror: Option<mirror::Mirror>,
     firewall: Option<(UnixStream, UnixStream)>,
     relay: Relay,
     /// Kept open until the child has inherited them.
@@ -144,6 +165,10 @@ struct Control {
 }
 
 impl Hypervisor for Control {
+    fn take_disk_copier(&mut self) -> Option<Box<dyn super::DiskCopier>> {
+        Some(Box::new(self.mirror.take()?))
+    }
+
     fn connect(&mut self) -> Result<(Manifest, VmStatus), String> {
         self.child_sockets.clear();
         self.qmp.handshake()?;

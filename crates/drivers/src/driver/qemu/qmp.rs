@@ -83,7 +83,7 @@ impl Qmp {
         Ok(self.call("query-kvm", json!({}))?["enabled"] == true)
     }
 
-    fn call(&mut self, command: &str, arguments: Value) -> Result<Value, String> {
+    pub(super) fn call(&mut self, command: &str, arguments: Value) -> Result<Value, String> {
         self.requests += 1;
         let request = json!({ "execute": command, "arguments": arguments, "id": self.requests });
         let sent = self.socket.get_mut().write_all(format!("{request}\n").as_bytes());

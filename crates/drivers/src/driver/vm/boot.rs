@@ -12,8 +12,9 @@ use crate::overlay::tap::name_servers;
 /// The names and texts of cloud-init's `NoCloud` files. JSON is valid YAML, and quotes the user's text.
 pub(in crate::driver) fn seed(vm: &Settings) -> Vec<(&'static str, String)> {
     // cloud-init configures a guest, its network included, once for each instance id.
-    let id =
-        vm.interface.as_ref().map_or(vm.volume.clone(), |it| format!("{}-{}-{}", vm.volume, it.network_id, it.ip()));
+    let manifest = crate::storage::volumes::read_manifest(&vm.volume_dir()).unwrap_or_default();
+    let name = if manifest.first_name.is_empty() { &vm.volume } else { &manifest.first_name };
+    let id = vm.interface.as_ref().map_or(name.clone(), |it| format!("{name}-{}-{}", it.network_id, it.ip()));
     let mut files = vec![("meta-data", json!({ "instance-id": id, "local-hostname": vm.name }).to_string())];
     files.extend(vm.interface.as_ref().map(|interface| ("network-config", network_config(interface).to_string())));
     let mut config = json!({ "manage_etc_hosts": "localhost" });

@@ -47,8 +47,8 @@ pub struct Description {
 }
 
 /// Writes an archive from a tree's stream.
-pub struct Writer<'a> {
-    file: NewFile,
+pub struct Writer<'a, W> {
+    sink: W,
     digest: Sha256,
     entries: std::slice::Iter<'a, TreeEntry>,
     /// What is left of the current entry's data, and the padding that follows it.
@@ -59,11 +59,20 @@ pub struct Writer<'a> {
     stream_bytes: u64,
 }
 
-impl<'a> Writer<'a> {
+impl Writer<'_, NewFile> {
+    /// Ends the archive, and gives it its name.
+    pub fn finish(self) -> io::Result<()> {
+        let mut file = self.end()?;
+        drop(file.sync()?);
+        file.finish()
+    }
+}
+
+impl<'a, W: io::Write> Writer<'a, W> {
     /// Begins the archive of a volume whose last attempt had this owner.
-    pub fn new(file: NewFile, layout: &'a Layout, owner: String) -> io::Result<Self> {
+    pub fn new(sink: W, layout: &'a Layout, owner: String) -> io::Result<Self> {
         let (digest, entries, stream_bytes) = (Sha256::new(&SHA256), layout.tree.entries.iter(), layout.files[1].bytes);
-        let mut writer = Self { file, digest, entries, left: 0, padding: 0, position: 0, stream_bytes };
+        let mut writer = Self { sink, digest, entries, left: 0, padding: 0, position: 0, stream_bytes };
         writer.member(EntryType::Regular, DESCRIPTION, &serde_json::to_vec(&Description { format: FORMAT, owner })?)?;
         Ok(writer)
     }
@@ -80,20 +89,19 @@ impl<'a> Writer<'a> {
         self.data(data)
     }
 
-    /// Ends the archive, and gives it its name.
-    pub fn finish(mut self) -> io::Result<()> {
+    /// Ends the archive.
+    pub(crate) fn end(mut self) -> io::Result<W> {
         self.write(self.stream_bytes, &[])?;
         self.next_data()?;
         let checksum = hex(self.digest.clone().finish().as_ref());
         self.member(EntryType::Regular, CHECKSUM, checksum.as_bytes())?;
         self.bytes(&[0; 2 * BLOCK])?;
-        drop(self.file.sync()?);
-        self.file.finish()
+        Ok(self.sink)
     }
 
     fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.digest.update(bytes);
-        self.file.write(bytes)
+        self.sink.write_all(bytes)
     }
 
     fn data(&mut self, mut data: &[u8]) -> io::Result<()> {
@@ -276,6 +284,11 @@ impl Reader {
         let description =
             description.unwrap_or(Description { format: FORMAT, owner: format!("{}:{}", first.user, first.group) });
         Ok(Self { layout: Layout::new(tree)?, description, is_verified, file, positions })
+    }
+
+    /// Where a byte of the stream is in the archive. Later bytes follow it.
+    pub(crate) fn position_of(&self, offset: u64) -> Option<u64> {
+        self.layout.parts(offset, 1).next().map(|part| self.positions[part.extent.0] + part.extent.1)
     }
 
     /// Reads up to `bytes` bytes of the stream; none at its end.

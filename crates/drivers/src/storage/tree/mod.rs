@@ -6,9 +6,11 @@
 //! | this one | which byte of the [stream](cairn_model::rules::volume::tree) belongs to which file |
 //! | `source` | listing and reading the directories |
 //! | `target` | creating them |
+//! | `mirror` | copying them on one worker while they change |
 //! | [`archive`] | their form as a tar archive |
 
 pub mod archive;
+pub(crate) mod mirror;
 pub(crate) mod source;
 pub(crate) mod target;
 #[cfg(test)]
@@ -111,6 +113,16 @@ impl Layout {
     pub fn names(&self) -> Vec<String> {
         let top = self.tree.entries.iter().filter(|entry| !entry.path.contains(&b'/'));
         top.map(|entry| String::from_utf8_lossy(&entry.path).into()).collect()
+    }
+
+    /// Removes what would give a program more privileges than its user has: set-id bits, and the system's attributes.
+    pub(crate) fn drop_privileges(&mut self) {
+        for entry in &mut self.tree.entries {
+            if entry.kind() != cairn_model::proto::v1::tree_entry::Kind::Directory {
+                entry.mode &= !0o6000;
+            }
+            entry.attributes.retain(|it| it.name.starts_with(b"user.") || it.name.starts_with(b"system.posix_acl_"));
+        }
     }
 
     /// How many files, directories and links it has.

@@ -24,7 +24,7 @@ use super::{Layout, at, invalid, path_of, too_large};
 /// The most that Linux allows for an attribute's value, and for the list of a file's attributes.
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 
-fn open(root: &File, path: &[u8]) -> io::Result<File> {
+pub(super) fn open(root: &File, path: &[u8]) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let path = if path.is_empty() { b"." } else { path };
     match openat2(root, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH) {
@@ -142,7 +142,7 @@ impl Lister {
     }
 }
 
-fn extents(file: &File, bytes: u64) -> Result<Vec<Extent>, Errno> {
+pub(super) fn extents(file: &File, bytes: u64) -> Result<Vec<Extent>, Errno> {
     let (mut extents, mut end) = (Vec::new(), 0);
     while end < bytes {
         let offset = match seek(file, SeekFrom::Data(end)) {

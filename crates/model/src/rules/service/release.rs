@@ -44,6 +44,8 @@ pub fn revert_target(job: &Job, versions: &[JobVersion], wanted: u64) -> Result<
         spec.service.iter_mut().for_each(|service| service.count = count);
     }
     spec.folder = newest.folder;
+    // An earlier release may have had no backups, or a repository that is gone.
+    spec.backup = newest.backup.filter(|_| crate::rules::backup::has_volumes(&spec));
     Ok(Target { version: number, spec, was_good: was_good || number == job.good_version })
 }
 

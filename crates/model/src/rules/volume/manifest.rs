@@ -67,6 +67,7 @@ impl Manifest {
             role: CopyRole::Active.into(),
             last_order: None,
             directory: String::new(),
+            first_name: String::new(),
             ..imported
         }
     }

@@ -36,6 +36,15 @@ pub fn name_prefix(job: &str, place: u32) -> String {
     format!("{}-{place}-", super::namespace::flat(job))
 }
 
+/// How the names of the volumes of a service's place, or without one of a VM, begin.
+#[doc(hidden)]
+pub fn owner_prefix(job: &str, place: Option<u32>) -> String {
+    match place {
+        Some(place) => name_prefix(job, place),
+        None => format!("{}-", super::namespace::flat(job)),
+    }
+}
+
 /// Checks only the encoded size, against `MANIFEST_BYTES_MAX`.
 pub fn check_manifest(manifest: &Manifest) -> Result<(), Reject> {
     match manifest.encoded_len() {

@@ -148,6 +148,8 @@ pub(super) struct VolumeCopy {
     /// As `cairn volume list` shows it; "current" is the copy in use.
     state: &'static str,
     used_bytes: Option<u64>,
+    /// When the volume's last backup was taken, in milliseconds since the Unix epoch.
+    backed_up_ms: Option<u64>,
 }
 
 pub(super) async fn volumes(request: Request, Within { namespace }: Within) -> Outcome<Volumes> {
@@ -158,6 +160,7 @@ pub(super) async fn volumes(request: Request, Within { namespace }: Within) -> O
         worker: if_set(row.worker),
         state: row.state(),
         used_bytes: row.used_bytes(),
+        backed_up_ms: row.backed_up_ms(),
     };
     Ok(request
         .call

@@ -81,7 +81,17 @@ pub(crate) fn on_started(
                 (Some(before), Some(good)) => Some(release::rollback_count(job, before, good)),
                 _ => None,
             };
-            Rollout { is_promoted: false, hook_succeeded, is_cold, count_before, ..unguarded(apply, spec) }
+            let is_preceded = spec.backup.as_ref().is_some_and(|policy| policy.precedes_updates)
+                && rows::volume::of_job(&apply.rows, job)?.iter().any(|volume| volume.is_made);
+            let backup_after = is_preceded.then_some(apply.head.tasks_submitted);
+            Rollout {
+                is_promoted: false,
+                hook_succeeded,
+                is_cold,
+                count_before,
+                backup_after,
+                ..unguarded(apply, spec)
+            }
         }
     };
     let rollout = Rollout { deployment_error: String::new(), is_deployment_refused: false, ..rollout };
@@ -201,6 +211,7 @@ pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Faul
         }
         if let Some(rollout) = &mut job.rollout {
             rollout.is_promoted = true;
+            rollout.backup_after = None;
             if matches!(rollout.origin(), Origin::Abort | Origin::Revert) {
                 rollout.set_origin(Origin::Reverted);
             }

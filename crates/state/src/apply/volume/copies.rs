@@ -83,7 +83,8 @@ pub(super) fn discard_obsolete(apply: &mut Apply<'_>, volume: &Volume) -> Result
 
 /// Gives a volume without a home the copy that is certainly its newest, if a worker has reported one.
 pub(super) fn adopt_if_stranded(apply: &mut Apply<'_>, volume: &mut Volume) -> Result<(), Fault> {
-    if volume.attempt > 0 || volume.deletes_up_to.is_some() || member::is_live(&apply.rows, NodeId(volume.home))? {
+    let is_unwanted = volume.deletes_up_to.is_some() || volume.is_replaced;
+    if volume.attempt > 0 || is_unwanted || member::is_live(&apply.rows, NodeId(volume.home))? {
         return Ok(());
     }
     let copies = of_volume(&apply.rows, &volume.name)?;
@@ -122,6 +123,14 @@ fn may_be_last(apply: &Apply<'_>, volume: &Volume, copy: &VolumeCopy) -> Result<
     Ok(is_gone && copy.role() != CopyRole::Partial && copy.generation >= volume.generation)
 }
 
+/// The row for a copy whose adoption replaces its owner's volume: one that was itself replaced.
+fn replacement(apply: &Apply<'_>, copy: &VolumeCopy) -> Result<Option<Volume>, Fault> {
+    let replaced = find_any(&apply.rows, &copy.name)?.filter(|volume| volume.is_replaced);
+    let Some(Volume { job, place, .. }) = replaced else { return Ok(None) };
+    let volume = Volume { name: copy.name.clone(), job, place, ..Volume::default() };
+    Ok((copy.role() != CopyRole::Partial && super::restore::can_replace(apply, &volume)?).then_some(volume))
+}
+
 /// Applies an operator's decision about a copy.
 pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<Result<DecideCopyReply, Reject>, Fault> {
     let worker = request.worker;
@@ -148,6 +157,11 @@ pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<Resu
             return conflict(frozen::volume::may_be_only_copy(home));
         }
         (_, false) => discard(apply, worker, copy)?,
+        (None, true) if let Some(mut volume) = replacement(apply, &copy)? => {
+            adopt(apply, &mut volume, worker, &copy)?;
+            orders::advance(apply, &mut volume)?;
+            super::restore::replace(apply, volume)?;
+        }
         (None, true) if copy.is_directory => match places::for_orphan(apply, &name)? {
             Ok(mut volume) => {
                 adopt(apply, &mut volume, worker, &copy)?;

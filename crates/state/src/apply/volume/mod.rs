@@ -14,18 +14,22 @@
 //! | `reserves` | the room that is kept for the instance of a volume that moves |
 //! | [`drain`] | the start and the cancellation of a drain's moves |
 //! | `borrow` | the other tasks that use a service's volume |
+//! | [`backups`] | the tasks that back a volume up |
+//! | `restore` | the tasks that read backups, and the replacement of a volume |
 //! | `copies` | what workers report, which copies they discard, and which one a stranded volume adopts |
 //! | `places` | the volumes of services, which outlive their job |
 //! | [`manifest`](cairn_model::rules::volume::manifest) | what a copy says about itself |
 //!
 //! Generations and order tokens come from the counter of fencing tokens, which a restore raises.
 
+pub(crate) mod backups;
 mod borrow;
 mod copies;
 pub(crate) mod drain;
 mod orders;
 mod places;
 mod reserves;
+mod restore;
 
 use cairn_model::error::Fault;
 use cairn_model::limits::{VOLUME_DIRECTORIES_KEPT, VOLUMES_DELETED_KEPT};
@@ -150,11 +154,23 @@ pub(crate) fn on_removed(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> 
 }
 
 /// Replaces a row by one that says "deleted".
-fn bury(apply: &mut Apply<'_>, Volume { name, job, place, deletes_up_to, .. }: Volume) -> Result<(), Fault> {
-    settle(apply, Volume { name, job, place, deletes_up_to, is_deleted: true, ..Volume::default() })?;
+fn bury(apply: &mut Apply<'_>, volume: Volume) -> Result<(), Fault> {
+    let backup = rows::volume::backups::live_task(&apply.rows, &volume)?;
+    let Volume { name, job, place, deletes_up_to, is_replaced, .. } = volume;
+    settle(apply, Volume { name, job, place, deletes_up_to, is_replaced, is_deleted: true, ..Volume::default() })?;
+    if let Some(backup) = backup {
+        let _ = crate::apply::task::stop(apply, cairn_model::ids::TaskId(backup.id))?;
+    }
     let mut deleted = all(&apply.rows)?;
     deleted.retain(|volume| volume.is_deleted);
-    deleted.sort_by_key(|volume| volume.deletes_up_to);
+    // The row of a replaced volume goes last while it has a copy, because that can be adopted again.
+    let mut kept = Vec::new();
+    for volume in deleted.iter().filter(|volume| volume.is_replaced && deleted.len() > VOLUMES_DELETED_KEPT) {
+        if !rows::volume::copies::of_volume(&apply.rows, &volume.name)?.is_empty() {
+            kept.push(volume.name.clone());
+        }
+    }
+    deleted.sort_by_key(|volume| (kept.contains(&volume.name), volume.deletes_up_to));
     for oldest in &deleted[..deleted.len().saturating_sub(VOLUMES_DELETED_KEPT)] {
         VOLUME_ROWS.remove(&mut apply.rows, &oldest.name)?;
     }

@@ -7,7 +7,7 @@ use cairn_model::ids::TaskId;
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{DeleteVolume, DeleteVolumeReply, Task, Volume};
 use cairn_model::rules::format;
-use cairn_model::rules::volume::name_prefix;
+use cairn_model::rules::volume::owner_prefix;
 
 use super::{bury, draw_token, write};
 use crate::apply::{Apply, event, task};
@@ -31,15 +31,19 @@ pub(crate) fn ensure(apply: &mut Apply<'_>, job: &str, place: u32) -> Result<boo
     if is_full(&apply.rows)? {
         return Ok(false);
     }
-    // No name is used twice, so that the data of a deleted volume never comes back.
+    let name = unused_name(apply, job, Some(place))?;
+    write(apply, &Volume { name, job: job.into(), place: Some(place), ..Volume::default() })?;
+    Ok(true)
+}
+
+/// The name for a new volume. No name is used twice, so that the data of a deleted volume never comes back.
+pub(super) fn unused_name(apply: &Apply<'_>, job: &str, place: Option<u32>) -> Result<String, Fault> {
     let mut number = calendar::now(&apply.head).unwrap_or_default().0;
-    let prefix = name_prefix(job, place);
+    let prefix = owner_prefix(job, place);
     while VOLUME_ROWS.contains(&apply.rows, &format!("{prefix}{number}"))? {
         number += 1;
     }
-    let name = format!("{prefix}{number}");
-    write(apply, &Volume { name, job: job.into(), place: Some(place), ..Volume::default() })?;
-    Ok(true)
+    Ok(format!("{prefix}{number}"))
 }
 
 /// The row for a copy that belongs to nothing, if the place that it was made for has no other volume.

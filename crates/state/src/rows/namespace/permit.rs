@@ -10,6 +10,7 @@ use cairn_model::proto::v1::{
     Head, JobSpec, Namespace, NamespacePermission, Package, TaskOptions, TaskSpec, change_secret,
 };
 use cairn_model::rules::auth::Rights;
+use cairn_model::rules::backup;
 use cairn_model::rules::kv::prefix_end;
 use cairn_model::rules::namespace::{self, DEFAULT, PROCESS, invalid};
 use cairn_model::table::Read;
@@ -79,6 +80,7 @@ impl<R: Read> Deployer<'_, R> {
             }
             Kind::ChangeSecret(it) if it.verb() == change_secret::Verb::Reseal => Ok(self.rights.all()?),
             Kind::ChangeSecret(it) => self.namespace(&it.name).map(drop),
+            Kind::RunBackup(request) => self.backup(request),
             Kind::StopJob(stop) => self.may_deploy(Some(&stop.name)),
             Kind::OrderVolume(order) => self.may_deploy(Some(&order.job)),
             Kind::StopTask(stop) => self.may_deploy(task::find(self.rows, TaskId(stop.id))?.as_ref().map(task::name)),
@@ -131,6 +133,22 @@ impl<R: Read> Deployer<'_, R> {
         Ok(quota::check_task(self.head, self.rows, &namespace, &spec)??)
     }
 
+    /// Only a policy that the caller brings is checked like a task. That of a job was checked when it was put.
+    fn backup(&self, request: &cairn_model::proto::v1::RunBackup) -> Result<(), Stop> {
+        self.namespace(&request.owner)?;
+        let namespace = self.namespace(backup::source(request))?;
+        if let Some(policy) = &request.policy {
+            let (task, options) = backup::process(policy, &request.run_as);
+            self.options(&namespace, &task, &options)?;
+        }
+        if request.verb() == cairn_model::proto::v1::BackupVerb::Restore
+            && volume::of_owner(self.rows, &request.owner)?.is_none()
+        {
+            store::check_volume(self.rows, namespace::of(&request.owner))??;
+        }
+        Ok(())
+    }
+
     fn job(&self, spec: &JobSpec) -> Result<(), Stop> {
         let namespace = self.namespace(&spec.name)?;
         for step in &spec.steps {
@@ -146,6 +164,11 @@ impl<R: Read> Deployer<'_, R> {
                     self.options(&namespace, &task.unwrap_or_default(), &options.unwrap_or_default())?;
                 }
             }
+        }
+        // The variables of restic can name commands, so it needs the permissions of any process.
+        if let Some(policy) = &spec.backup {
+            let (task, options) = backup::process(policy, backup::run_as(spec));
+            self.options(&namespace, &task, &options)?;
         }
         // A router's rule can claim any host name.
         if let Some(prefix) = publish::router_prefix(spec) {

@@ -96,6 +96,13 @@ pub(super) fn check_job(rows: &impl Read, namespace: &str, before: Option<&Job>,
     })
 }
 
+/// Checks that a namespace may have one more volume.
+pub(super) fn check_volume(rows: &impl Read, namespace: &str) -> Verdict {
+    check_share(rows, namespace, (frozen::limit::SERVICE_VOLUMES, SERVICE_VOLUMES_MAX as u64), 1, || {
+        Ok(volumes(rows, namespace)?.values().sum())
+    })
+}
+
 fn volumes_of(spec: &JobSpec) -> u64 {
     let places = 0..spec.service.as_ref().map_or(0, |service| service.count.max(1));
     places.filter(|place| owns_volume(spec, *place)).count() as u64

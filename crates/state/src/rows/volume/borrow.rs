@@ -12,6 +12,10 @@ use crate::wording::frozen;
 
 /// Gives a pending task the present state of the volume that it borrows.
 pub(super) fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
+    if let Some(work) = cairn_model::rules::backup::storing(task) {
+        task.borrowed = Some(super::backups::borrowed(rows, work)?);
+        return Ok(());
+    }
     let Some(owner) = task.options.as_ref().map(|options| &options.volumes_of).filter(|it| !it.is_empty()) else {
         return Ok(());
     };

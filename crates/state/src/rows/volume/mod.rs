@@ -1,5 +1,6 @@
 //! Reads volumes, and decides whether an attempt may use one.
 
+pub mod backups;
 pub(crate) mod borrow;
 pub(crate) mod copies;
 pub mod drain;
@@ -35,12 +36,20 @@ pub fn of_owner(rows: &impl Read, owner: &str) -> Result<Option<Volume>, Fault> 
     }
 }
 
+/// The volume of a VM, or those of all places of a service.
+pub fn of_job(rows: &impl Read, job: &Job) -> Result<Vec<Volume>, Fault> {
+    let mut volumes = places::of_job(rows, &job.name)?;
+    volumes.retain(|volume| volume.place.is_some());
+    volumes.extend(find(rows, &job.volume)?);
+    Ok(volumes)
+}
+
 pub(crate) fn find_any(rows: &impl Read, name: &str) -> Result<Option<Volume>, Fault> {
     if name.is_empty() { Ok(None) } else { VOLUME_ROWS.get(rows, name) }
 }
 
 /// All rows, those of deleted volumes included.
-pub(crate) fn all(rows: &impl Read) -> Result<Vec<Volume>, Fault> {
+pub fn all(rows: &impl Read) -> Result<Vec<Volume>, Fault> {
     VOLUME_ROWS.all().values(rows)
 }
 
@@ -88,7 +97,10 @@ pub(crate) fn check_put(rows: &impl Read, job: Option<&Job>, spec: &JobSpec) -> 
     let conflict = |why: String| Ok(Err(Reject::Conflict(format!("{}: {why}", spec.name))));
     let own = job.map_or("", |job| &job.volume);
     let wanted = &guest.volume;
-    if !wanted.is_empty() && wanted != own {
+    // A VM's file goes on naming the volume that it has adopted, also after a restore has replaced that.
+    let is_replaced =
+        find_any(rows, wanted)?.is_some_and(|it| it.is_replaced && it.job == spec.name && !own.is_empty());
+    if !wanted.is_empty() && wanted != own && !is_replaced {
         if !own.is_empty() {
             return conflict(frozen::volume::cannot_be_replaced(own, wanted));
         }

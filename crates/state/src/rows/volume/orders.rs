@@ -39,7 +39,9 @@ pub(crate) fn admit(
         frozen::volume::SHIM_TOO_OLD.into()
     } else if volume.orders.len() >= ORDERS_MAX {
         frozen::volume::too_many_orders(volume.orders.len(), ORDERS_MAX)
-    } else if let Some(why) = borrow::in_use(at.rows, volume)? {
+    } else if order.verb() != Verb::PowerOff
+        && let Some(why) = borrow::in_use(at.rows, volume)?
+    {
         why
     } else if order.verb() == Verb::Move && order.to != home {
         return Ok(target::choose(at, volume, order.to)?.map(|to| order.to = to));

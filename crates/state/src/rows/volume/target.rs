@@ -38,7 +38,7 @@ fn destination(volume: &Volume) -> Option<u64> {
 
 /// The worker `wanted` if the volume's instance fits there. For 0 the best that fits: the one with the fewest other
 /// volumes of the service in its zone and on itself, and then with the most free memory.
-pub(super) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Result<Result<u64, String>, Fault> {
+pub(crate) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Result<Result<u64, String>, Fault> {
     let rows = at.rows;
     // The volumes of a service outlive it.
     let job = job::find(rows, &volume.job)?;

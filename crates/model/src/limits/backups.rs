@@ -1,0 +1,24 @@
+//! The bounds of backups and restores.
+
+use std::time::Duration;
+
+/// How long a capture may freeze the writers of a volume by default.
+pub const FREEZE_LIMIT: Duration = Duration::from_secs(30);
+/// The highest such limit that a job may set.
+pub const FREEZE_LIMIT_MAX: Duration = Duration::from_secs(600);
+/// How often a capture is tried while the writers of its volume start and stop.
+pub const CAPTURE_TRIES_MAX: u32 = 20;
+/// The pause between those tries.
+pub const CAPTURE_PAUSE: Duration = Duration::from_secs(1);
+/// How long a backup may take by default.
+pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
+/// Bytes of a repository's address.
+pub const REPOSITORY_BYTES_MAX: usize = 1_024;
+/// The manual backups of a volume that a retention keeps, and as many from before updates.
+pub const UNSCHEDULED_BACKUPS_KEPT: u32 = 10;
+/// The newest backups that a list has. They fit into the output that a worker keeps of a task.
+pub const BACKUPS_LISTED_MAX: usize = 2_000;
+/// The commands for backups that the leader proposes in one pass.
+pub const BACKUP_COMMANDS_MAX: usize = 32;
+/// The lists and restores of one namespace that may be under way.
+pub const BACKUP_READERS_MAX: usize = 64;

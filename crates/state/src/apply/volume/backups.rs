@@ -1,0 +1,237 @@
+//! Starts the tasks that back volumes up, and records their results.
+//!
+//! Such a task borrows its volume, and belongs to no job: it has the logs and the retention of any lone task. Users
+//! cannot take its name, which has a slash.
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::TaskId;
+use cairn_model::limits::BACKUP_TIMEOUT;
+use cairn_model::proto::v1::{
+    BackupCause, BackupMachine, BackupPolicy, BackupVerb, BackupWork, Capture, File, JobSpec, RunBackup,
+    RunBackupReply, ScheduleBackup, Task, TaskOptions, TaskPhase, TaskSpec, Volume,
+};
+use cairn_model::rules::backup::{self, NOT_PRUNED, policy_hash, repository_hash};
+use cairn_model::rules::service::instance_of;
+
+use super::{restore, write};
+use crate::apply::{Apply, event, save, task};
+use crate::rows::feed::Change;
+use crate::rows::volume::backups::{access, awaited, is_covered, live_task, status};
+use crate::rows::volume::{find, of_owner};
+use crate::rows::{self, calendar, job, vm};
+use crate::wording::{EventDetail, Refusal, RefusalDetail, frozen};
+
+/// Applies a user's request.
+pub(crate) fn run<'a>(
+    apply: &mut Apply<'_>,
+    request: &'a RunBackup,
+) -> Result<Result<RunBackupReply, Refusal<'a>>, Fault> {
+    if let Err(reject) = backup::check_request(request) {
+        return Ok(Err(reject.into()));
+    }
+    if !rows::task::may_create(&apply.head) {
+        let limit = rows::task::live_max(&apply.head);
+        return Ok(Err(Reject::LimitReached { what: frozen::limit::UNENDED_TASKS.into(), limit }.into()));
+    }
+    let Some((policy, run_as)) = access(&apply.rows, request)? else {
+        return Ok(Err(RefusalDetail::NoBackupPolicy { job: backup::job_of(backup::source(request)) }.into()));
+    };
+    let started = if request.verb() == BackupVerb::Store {
+        start_manual(apply, &request.owner, &policy)?
+    } else {
+        restore::start(apply, request, &policy, &run_as)?
+    };
+    Ok(started.map(|id| RunBackupReply { task: id.0 }).map_err(Into::into))
+}
+
+fn start_manual<'a>(
+    apply: &mut Apply<'_>,
+    owner: &'a str,
+    policy: &BackupPolicy,
+) -> Result<Result<TaskId, RefusalDetail<'a>>, Fault> {
+    let name = of_owner(&apply.rows, owner)?.filter(|volume| volume.is_made).unwrap_or_default().name;
+    let Some((volume, spec)) = follow_policy(apply, &name)? else {
+        return Ok(Err(RefusalDetail::VolumeNotFound { owner }));
+    };
+    Ok(match live_task(&apply.rows, &volume)? {
+        // It has captured nothing yet, so it is as good as a new one.
+        Some(task) if task.phase() == TaskPhase::Pending => Ok(TaskId(task.id)),
+        Some(task) => Err(RefusalDetail::BackupUnderWay { owner, task: task.id }),
+        None => Ok(start(apply, volume, &spec, policy, BackupCause::Manual)?),
+    })
+}
+
+/// Applies the leader's decision.
+pub(crate) fn schedule(apply: &mut Apply<'_>, request: &ScheduleBackup) -> Result<RunBackupReply, Fault> {
+    if let Some((volume, spec)) = follow_policy(apply, &request.volume)?
+        && let Some(policy) = &spec.backup
+        && request.cause() != BackupCause::Unspecified
+        && status(&volume).policy != 0
+        && status(&volume).task == request.seen
+        && live_task(&apply.rows, &volume)?.is_none()
+        && rows::task::may_create(&apply.head)
+    {
+        return Ok(RunBackupReply { task: start(apply, volume, &spec, policy, request.cause())?.0 });
+    }
+    Ok(RunBackupReply::default())
+}
+
+/// Records which policy covers a volume, and stops a backup that waits with another. Returns the volume, and the
+/// specification of its job.
+fn follow_policy(apply: &mut Apply<'_>, name: &str) -> Result<Option<(Volume, JobSpec)>, Fault> {
+    let Some(mut volume) = find(&apply.rows, name)? else { return Ok(None) };
+    let job = job::find(&apply.rows, &volume.job)?.unwrap_or_default();
+    let spec = job::version(&apply.rows, &volume.job, job.version)?.unwrap_or_default();
+    let policy = if is_covered(&apply.rows, &job, &spec, &volume)? { policy_hash(spec.backup.as_ref()) } else { 0 };
+    let now = calendar::now(&apply.head).unwrap_or_default().0;
+
+    let status = volume.backup.get_or_insert_default();
+    let has_changed = std::mem::replace(&mut status.policy, policy) != policy;
+    if has_changed {
+        status.since_ms = now;
+    }
+    // The calendar may have been set back.
+    for time in [&mut status.since_ms, &mut status.scheduled_ms, &mut status.stored_ms] {
+        *time = now.min(*time);
+    }
+    let outdated = live_task(&apply.rows, &volume)?.filter(|task| has_changed && task.phase() == TaskPhase::Pending);
+    if outdated.is_some() {
+        // The end of a task that its volume does not name is no failed backup.
+        volume.backup.get_or_insert_default().task = 0;
+    }
+    write(apply, &volume)?;
+    if let Some(task) = outdated {
+        let _ = task::stop(apply, TaskId(task.id))?;
+    }
+    Ok(Some((volume, spec)))
+}
+
+/// The task reserves no resources, so that a full worker still backs its volumes up.
+fn start(
+    apply: &mut Apply<'_>,
+    mut volume: Volume,
+    job: &JobSpec,
+    policy: &BackupPolicy,
+    cause: BackupCause,
+) -> Result<TaskId, Fault> {
+    let work = BackupWork {
+        verb: BackupVerb::Store.into(),
+        repository: policy.repository.clone(),
+        source: volume.owner(),
+        source_volume: volume.name.clone(),
+        cause: cause.into(),
+        keep: policy.keep,
+        machine: machine(job).filter(|_| volume.place.is_none()),
+        ..BackupWork::default()
+    };
+    let (spec, options) = backup::process(policy, backup::run_as(job));
+    let timeout_ms = if policy.timeout_ms == 0 { BACKUP_TIMEOUT.as_millis() as u64 } else { policy.timeout_ms };
+    let spec = TaskSpec { name: task_name(&work.source, "backup"), timeout_ms, ..spec };
+    let capture = Some(Capture { freeze_limit_ms: policy.freeze_limit_ms });
+    let options = TaskOptions { capture, backup: Some(work), ..options };
+    let id = task::create(apply, Task { spec: Some(spec), options: Some(options), ..Task::default() })?;
+
+    let status = volume.backup.get_or_insert_default();
+    status.task = id.0;
+    status.repository = repository_hash(&volume.job, &policy.repository);
+    if cause == BackupCause::Schedule {
+        status.scheduled_ms = calendar::now(&apply.head).unwrap_or_default().0;
+    }
+    write(apply, &volume)?;
+    event::note_job(apply, &volume.job, EventDetail::BackupStarted { owner: &volume.owner(), task: id.0 })?;
+    continue_update(apply, &volume, id.0, None)?;
+    Ok(id)
+}
+
+/// The name of a task that works for an instance or a VM: `db/backup-0`, or `web/backup`.
+pub(super) fn task_name(owner: &str, verb: &str) -> String {
+    match instance_of(owner) {
+        Some((job, place)) => format!("{job}/{verb}-{place}"),
+        None => format!("{owner}/{verb}"),
+    }
+}
+
+pub(super) fn machine(spec: &JobSpec) -> Option<BackupMachine> {
+    let hash = |file: &Option<File>| file.clone().unwrap_or_default().hash;
+    vm::of(spec).map(|guest| BackupMachine {
+        driver: guest.driver_name().into(),
+        cpu: guest.cpu,
+        memory_bytes: guest.memory_bytes,
+        uefi: guest.uefi,
+        kernel: hash(&guest.kernel),
+        initrd: hash(&guest.initrd),
+        append: guest.append.clone(),
+    })
+}
+
+/// Handles the end of a lone task, which may be a backup or a restore.
+pub(crate) fn on_task_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
+    let Some(work) = backup::work(task) else { return Ok(()) };
+    match work.verb() {
+        BackupVerb::Store => record_result(apply, task, work),
+        BackupVerb::Restore if task.phase() == TaskPhase::Succeeded => restore::on_downloaded(apply, task, work),
+        BackupVerb::Restore | BackupVerb::List | BackupVerb::Unspecified => Ok(()),
+    }
+}
+
+fn record_result(apply: &mut Apply<'_>, task: &Task, work: &BackupWork) -> Result<(), Fault> {
+    let Some(mut volume) = find(&apply.rows, &work.source_volume)?.filter(|it| status(it).task == task.id) else {
+        return Ok(());
+    };
+    let attempt = task.attempts.last().cloned().unwrap_or_default();
+    let exit = attempt.exit.unwrap_or_default();
+    let has_succeeded = task.phase() == TaskPhase::Succeeded;
+    let is_stored = has_succeeded || exit.code == Some(NOT_PRUNED);
+
+    let status = volume.backup.get_or_insert_default();
+    if is_stored {
+        sometimes!("a volume was backed up");
+        status.stored_task = task.id;
+        // A short attempt ends before its start is reported.
+        status.stored_ms = if attempt.started_at_ms > 0 { attempt.started_at_ms } else { attempt.ended_at_ms };
+    }
+    status.failed_task = if has_succeeded { 0 } else { task.id };
+    status.failure = if has_succeeded {
+        String::new()
+    } else if task.phase() == TaskPhase::Stopped {
+        "stopped".into()
+    } else if exit.message.is_empty() {
+        exit.reason().as_str_name().trim_start_matches("REASON_").to_lowercase().replace('_', " ")
+    } else {
+        exit.message.clone()
+    };
+    let error = format!("{} failed: {}", rows::task::name(task), status.failure);
+    let reason = status.failure.clone();
+    write(apply, &volume)?;
+
+    let owner = &work.source;
+    let detail = if is_stored {
+        EventDetail::BackupStored { owner }
+    } else {
+        EventDetail::BackupFailed { owner, task: task.id, reason: &reason }
+    };
+    event::note_job(apply, &volume.job, detail)?;
+    continue_update(apply, &volume, task.id, if is_stored { None } else { Some(error) })
+}
+
+/// Counts the start or the end of a backup as progress of an update that waits for it. An error fails the update as its
+/// hook would.
+fn continue_update(apply: &mut Apply<'_>, volume: &Volume, task: u64, error: Option<String>) -> Result<(), Fault> {
+    let Some(mut job) = job::find(&apply.rows, &volume.job)? else { return Ok(()) };
+    let spec = job::version(&apply.rows, &job.name, job.version)?.unwrap_or_default();
+    let awaited = awaited(&apply.rows, &job, &spec)?;
+    let Some(rollout) = job.rollout.as_mut().filter(|rollout| rollout.backup_after.is_some()) else { return Ok(()) };
+    rollout.progress_ms = apply.head.cluster_time_ms;
+    if let Some(error) = error
+        && rollout.backup_after < Some(task)
+        && awaited.iter().any(|other| other.name == volume.name)
+    {
+        rollout.hook_error = error;
+    }
+    if awaited.is_empty() && !job.stopped {
+        rollout.backup_after = None;
+    }
+    job.changes += 1;
+    apply.changes.push(Change::Service);
+    save::job(apply, &job)
+}

@@ -1,0 +1,88 @@
+//! Which volumes a job's policy covers, and what their backups wait for.
+
+use cairn_model::error::Fault;
+use cairn_model::ids::{NodeId, TaskId};
+use cairn_model::proto::v1::{BackupPolicy, BackupStatus, BackupWork, Borrowed, Job, JobSpec, RunBackup, Task, Volume};
+use cairn_model::rules::backup::{job_of, repository_hash, run_as, source};
+use cairn_model::rules::service::owns_volume;
+use cairn_model::table::Read;
+
+use super::{all, find, obstacle, of_job};
+use crate::rows::{job, member, task, vm};
+
+/// What is known of a volume's backups.
+pub fn status(volume: &Volume) -> BackupStatus {
+    volume.backup.clone().unwrap_or_default()
+}
+
+/// Whether a job's policy covers a volume. That of a stopped job, or of a place beyond its count, does not change.
+pub fn is_covered(rows: &impl Read, job: &Job, spec: &JobSpec, volume: &Volume) -> Result<bool, Fault> {
+    let Some(service) = &spec.service else { return Ok(false) };
+    if spec.backup.is_none() || job.stopped || !volume.is_made {
+        return Ok(false);
+    }
+    Ok(match volume.place {
+        None => vm::of(spec).is_some(),
+        Some(place) if service.on_all_workers => member::is_live(rows, NodeId(place.into()))?,
+        Some(place) => place < service.count && owns_volume(spec, place),
+    })
+}
+
+/// The volumes that must be backed up before a job's update starts.
+pub fn awaited(rows: &impl Read, job: &Job, spec: &JobSpec) -> Result<Vec<Volume>, Fault> {
+    let mut awaited = Vec::new();
+    if let Some(after) = job.rollout.as_ref().and_then(|rollout| rollout.backup_after)
+        && spec.backup.as_ref().is_some_and(|policy| policy.precedes_updates)
+    {
+        for volume in of_job(rows, job)? {
+            if status(&volume).stored_task <= after && is_covered(rows, job, spec, &volume)? {
+                awaited.push(volume);
+            }
+        }
+    }
+    Ok(awaited)
+}
+
+/// The task that backs a volume up, unless it has ended.
+pub fn live_task(rows: &impl Read, volume: &Volume) -> Result<Option<Task>, Fault> {
+    let Some(status) = &volume.backup else { return Ok(None) };
+    Ok(task::find(rows, TaskId(status.task))?.filter(|task| !task::is_ended(task)))
+}
+
+/// The hash of the repository to which a volume is being backed up.
+pub fn busy_repository(volume: &Volume) -> Option<u64> {
+    volume.backup.as_ref().filter(|it| volume.borrowers.contains(&it.task)).map(|it| it.repository)
+}
+
+/// A volume that is being backed up to a job's repository.
+///
+/// Backups to one repository take turns. Two that created it at once would corrupt it, restic deletes old backups only
+/// while it is alone, and the replicas of a database must not all be frozen together.
+fn occupant(rows: &impl Read, job: &str, repository: &str) -> Result<Option<Volume>, Fault> {
+    let hash = repository_hash(job, repository);
+    Ok(all(rows)?.into_iter().find(|volume| busy_repository(volume) == Some(hash)))
+}
+
+/// The present state of the volume that a pending task backs up.
+pub(super) fn borrowed(rows: &impl Read, work: &BackupWork) -> Result<Borrowed, Fault> {
+    let Some(volume) = find(rows, &work.source_volume)? else {
+        return Ok(Borrowed { waits_for: "its volume is deleted".into(), ..Borrowed::default() });
+    };
+    let mut waits_for = obstacle(rows, &volume)?;
+    if waits_for.is_empty()
+        && let Some(other) = occupant(rows, &volume.job, &work.repository)?
+    {
+        waits_for = format!("the backup of {} uses the repository", other.owner());
+    }
+    Ok(Borrowed { waits_for, volume: volume.name, home: volume.home })
+}
+
+/// The policy and the user with which a request runs restic.
+pub(crate) fn access(rows: &impl Read, request: &RunBackup) -> Result<Option<(BackupPolicy, String)>, Fault> {
+    if let Some(policy) = &request.policy {
+        return Ok(Some((policy.clone(), request.run_as.clone())));
+    }
+    let Some(job) = job::find(rows, job_of(source(request)))? else { return Ok(None) };
+    let spec = job::spec(rows, &job)?;
+    Ok(spec.backup.clone().map(|policy| (policy, run_as(&spec).into())))
+}

@@ -1,0 +1,263 @@
+//! Load: in some runs with services, an operator that backs up and restores a bank's volume in the middle of updates, moves
+//! and the runs of other jobs on that volume. `oracle/volume_backups` judges the backups.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use cairn_model::io::{BoxError, RngStream};
+use cairn_model::proto::v1::get_task::By;
+use cairn_model::proto::v1::{
+    BackupPolicy, BackupVerb, Capture, DecideCopy, EnvVar, JobSpec, JobStep, RunBackup, Service, TaskOptions,
+    TaskPhase, TaskSpec, Update, VolumeOrder, volume_order,
+};
+use cairn_model::rules::{backup, format, task};
+use cairn_sdk::client::{Client, ClientError};
+
+use super::Load;
+use super::containers::remove;
+use crate::cluster::CLIENT_TIMEOUT;
+use crate::host::backup::LOCKED_REPOSITORY;
+use crate::host::timer::timeout;
+use crate::oracle::attempts::Ledger;
+use crate::oracle::jobs::Patience;
+use crate::oracle::served::LABEL;
+use crate::oracle::volume_backups::{FREEZE_LIMIT, Start};
+use crate::run::{Run, Verdict};
+
+const BANK: &str = "bank";
+/// Jobs that write to the bank's volume, and that read a capture of it.
+const CLERK: &str = "clerk";
+const AUDITOR: &str = "auditor";
+const REPOSITORY: &str = "/backups";
+const COMMAND_MAX: Duration = Duration::from_secs(10);
+const SETTLED_MAX: Duration = Duration::from_secs(900);
+
+#[derive(Clone, Copy, Debug)]
+enum Verb {
+    Put,
+    Stop,
+    Store,
+    List,
+    Restore,
+    Rehearse,
+    GoBack,
+    Move,
+    Book,
+    Audit,
+}
+
+const VERBS: &[Verb] = {
+    use self::Verb::*;
+    &[Put, Put, Put, Stop, Store, Store, Store, Store, List, Restore, Rehearse, GoBack, Move, Book, Book, Book, Audit]
+};
+
+pub(crate) struct VolumeBackups;
+
+fn is_active(run: &Run) -> bool {
+    run.cluster.plan.runs_services(&run.cluster.world.rng) && run.rng("has backups of volumes").chance(400)
+}
+
+#[async_trait(?Send)]
+impl Load for VolumeBackups {
+    fn start(self: Arc<Self>, run: &Run) {
+        if !is_active(run) {
+            return;
+        }
+        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let world = run.cluster.world.clone();
+        let mut rng = run.rng("backups of volumes");
+        run.background.start(&node, move |goes_on| async move {
+            let mut verb = Verb::Put;
+            while goes_on() {
+                let result = timeout(COMMAND_MAX, perform(verb, &client, &mut rng)).await;
+                world.trace.event(format_args!("bank {verb:?}: {result:?}"));
+                client.pause(Duration::from_millis(rng.range(1, 2_000))).await;
+                verb = *rng.pick(VERBS);
+            }
+        });
+    }
+
+    async fn healed(&self, run: &Run) -> Result<(), Verdict> {
+        if !is_active(run) {
+            return Ok(());
+        }
+        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let world = run.cluster.world.clone();
+        let settles = async move {
+            let patience = Patience::begin(SETTLED_MAX);
+            for number in 0.. {
+                let Err(why) = exercise(&client, &world.ledger, number).await.map_err(|why| why.to_string()) else {
+                    break;
+                };
+                patience.pause(&format!("a volume is not backed up and restored ({why})")).await?;
+            }
+            Ok(())
+        };
+        run.ask(node.spawn(settles)).await
+    }
+}
+
+fn job(name: &str, command: &str, label: &str, options: TaskOptions) -> JobSpec {
+    let env = vec![EnvVar { name: LABEL.into(), value: label.into() }];
+    let task = Some(TaskSpec { command: command.split(' ').map(String::from).collect(), env, ..TaskSpec::default() });
+    let options = Some(TaskOptions { volumes: vec!["data".into()], ..options });
+    JobSpec { name: name.into(), steps: vec![JobStep { task, options, ..JobStep::default() }], ..JobSpec::default() }
+}
+
+/// A service of one teller.
+pub(crate) fn bank(name: &str, label: &str, backup: Option<BackupPolicy>) -> JobSpec {
+    let update = Some(Update { min_healthy_ms: Some(0), ..Update::default() });
+    let service = Some(Service { count: 1, update, ..Service::default() });
+    JobSpec { service, backup, ..job(name, "sim 1000000000 0 teller", label, TaskOptions::default()) }
+}
+
+fn policy() -> BackupPolicy {
+    BackupPolicy {
+        repository: REPOSITORY.into(),
+        env: vec![EnvVar { name: "RESTIC_PASSWORD".into(), value: "password".into() }],
+        precedes_updates: true,
+        freeze_limit_ms: FREEZE_LIMIT.as_millis() as u64,
+        ..BackupPolicy::default()
+    }
+}
+
+fn request(owner: &str, verb: BackupVerb) -> RunBackup {
+    RunBackup { owner: owner.into(), verb: verb.into(), ..RunBackup::default() }
+}
+
+async fn perform(verb: Verb, client: &Client, rng: &mut RngStream) -> Result<(), ClientError> {
+    let owner = format!("{BANK}/0");
+    let borrows = TaskOptions { volumes_of: owner.clone(), ..TaskOptions::default() };
+    match verb {
+        Verb::Put => {
+            let policy = BackupPolicy {
+                repository: if rng.chance(150) { LOCKED_REPOSITORY } else { REPOSITORY }.into(),
+                schedule: (*rng.pick(&["", "* * * * *"])).into(),
+                precedes_updates: rng.chance(500),
+                timeout_ms: *rng.pick(&[0, 0, 0, 1_000]),
+                ..policy()
+            };
+            client.put_job(bank(BANK, &rng.range(0, 3).to_string(), Some(policy)), None).await.map(drop)
+        }
+        Verb::Stop => client.stop_job(BANK, rng.chance(300)).await.map(drop),
+        Verb::Store => client.run_backup(request(&owner, BackupVerb::Store)).await.map(drop),
+        Verb::List => client.run_backup(request(&owner, BackupVerb::List)).await.map(drop),
+        Verb::Restore => {
+            let worker = if rng.chance(500) { 0 } else { rng.range(1, 6) };
+            let id = (*rng.pick(&["", "0"])).into();
+            client.run_backup(RunBackup { worker, id, ..request(&owner, BackupVerb::Restore) }).await.map(drop)
+        }
+        Verb::Rehearse => {
+            let other = request(&format!("{BANK}/1"), BackupVerb::Restore);
+            client.run_backup(RunBackup { source: owner, policy: Some(policy()), ..other }).await.map(drop)
+        }
+        Verb::GoBack => match client.list_volumes().await?.volumes.iter().find(|volume| volume.is_replaced) {
+            Some(replaced) => adopt(client, &replaced.name).await,
+            None => Ok(()),
+        },
+        Verb::Move => {
+            let order =
+                VolumeOrder { id: rng.bits().max(1), verb: volume_order::Verb::Move.into(), ..Default::default() };
+            client.order_volume(&owner, order, |_| {}).await
+        }
+        Verb::Book => client.put_job(job(CLERK, "sim 300 0 teller", "", borrows), None).await.map(drop),
+        Verb::Audit => {
+            let capture = Some(Capture { freeze_limit_ms: FREEZE_LIMIT.as_millis() as u64 });
+            client.put_job(job(AUDITOR, "sim 60000 0", "", TaskOptions { capture, ..borrows }), None).await.map(drop)
+        }
+    }
+}
+
+/// Adopts a volume that has just one copy, if that is no part of a move.
+pub(crate) async fn adopt(client: &Client, volume: &str) -> Result<(), ClientError> {
+    let mut copies = client.list_volumes().await?.copies;
+    copies.retain(|it| it.copy.as_ref().is_some_and(|copy| copy.name == volume));
+    match &copies[..] {
+        [only] if !only.copy.iter().any(|copy| copy.is_of_move()) => {
+            client.decide_copy(DecideCopy { worker: only.worker, copy: only.copy.clone(), adopts: true }).await
+        }
+        _ => Err(ClientError::Invalid(format!("{volume} has the copies {copies:?}"))),
+    }
+}
+
+/// Backs a new bank up, updates it, restores it, and goes back to the volume that was replaced.
+async fn exercise(client: &Client, ledger: &Ledger, number: u32) -> Result<(), BoxError> {
+    if client.is_before(format::BACKUPS).await? {
+        return remove(client, &[CLERK]).await;
+    }
+    clean_up(client).await?;
+    let name = format!("{BANK}-try{number}");
+    let owner = format!("{name}/0");
+    let started = async |is_meant: &(dyn Fn(&Start) -> bool + Sync)| {
+        let patience = Patience::begin(SETTLED_MAX / 3);
+        loop {
+            let start = ledger.bank().last_start(&owner).filter(is_meant);
+            match (start, client.get_job(&name).await?.job) {
+                (Some(start), Some(job)) if job.good_version == job.version => return Ok::<_, BoxError>(start),
+                (start, job) => patience.pause(&format!("{owner} does not start: {start:?}, {job:?}")).await?,
+            }
+        }
+    };
+    client.put_job(bank(&name, "old", Some(policy())), None).await?;
+    let first = started(&|_| true).await?;
+    finish(client, request(&owner, BackupVerb::Store)).await?;
+    let stored = ledger.bank().backups(&owner);
+
+    client.put_job(bank(&name, "new", Some(policy())), None).await?;
+    if started(&|start| start.label == "new").await?.backups <= stored.len() {
+        ledger.violations.add("an update waits for its backup", format!("{owner} was updated without one"));
+    }
+
+    finish(client, RunBackup { id: "0".into(), ..request(&owner, BackupVerb::Restore) }).await?;
+    let restored = started(&|start| start.volume != first.volume).await?;
+    if Some(&restored.accounts) != stored.first() {
+        ledger.violations.add("a restore gives the backup", format!("{owner} found {restored:?}, of {stored:?}"));
+    }
+    adopt(client, &first.volume).await?;
+    started(&|start| start.volume == first.volume).await?;
+    sometimes!("an instance went back to the volume that a restore had replaced");
+    clean_up(client).await
+}
+
+async fn finish(client: &Client, request: RunBackup) -> Result<(), BoxError> {
+    let id = client.run_backup(request).await?;
+    let patience = Patience::begin(SETTLED_MAX / 3);
+    loop {
+        let reply = client.get_task(By::Id(id.0)).await?;
+        match reply.found.unwrap_or_default() {
+            found if found.phase() == TaskPhase::Succeeded => return Ok(()),
+            found if task::is_ended(&found) => return Err(format!("{found:?}").into()),
+            _ => patience.pause(&format!("task {id} does not end: {}", reply.waiting_for)).await?,
+        }
+    }
+}
+
+/// Removes the jobs, tasks, volumes and copies of this load.
+async fn clean_up(client: &Client) -> Result<(), BoxError> {
+    let jobs = client.list_jobs("").await?.jobs.into_iter().filter_map(|summary| summary.job);
+    for job in jobs.filter(|job| job.name.starts_with(BANK) || [CLERK, AUDITOR].contains(&&*job.name)) {
+        remove(client, &[&job.name]).await?;
+    }
+    let mut after = cairn_model::ids::TaskId(0);
+    while let page = client.list_tasks(after).await?.tasks
+        && !page.is_empty()
+    {
+        for found in page {
+            after.0 = found.id;
+            if backup::work(&found).is_some() && !task::is_ended(&found) {
+                client.stop_task(after).await?;
+                return Err(format!("task {after} has not ended").into());
+            }
+        }
+    }
+    let all = client.list_volumes().await?;
+    for volume in all.volumes.iter().filter(|volume| volume.job.starts_with(BANK) && !volume.is_deleted) {
+        client.delete_volume(&volume.name, true).await?;
+    }
+    for it in all.copies.into_iter().filter(|it| it.copy.as_ref().is_some_and(|copy| copy.name.starts_with(BANK))) {
+        // The copy of a deleted volume may be gone already.
+        let _ = client.decide_copy(DecideCopy { worker: it.worker, copy: it.copy, adopts: false }).await;
+    }
+    Ok(())
+}
