@@ -125,6 +125,7 @@ tests:
       - { series: 'cairn_problem{job="member_behind",instance="n1",kind="member_behind",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="certificate_expires",instance="n1",kind="certificate_expires",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="backup_stale",instance="n1",kind="backup_stale",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="restore_held",instance="n1",kind="restore_held",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="volume_backup",instance="n1",kind="volume_backup",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="worker_offline",instance="n1",kind="worker_offline",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="job_failed",instance="n1",kind="job_failed",name="x"}', values: 1x30 }
@@ -226,6 +227,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: backup_stale, name: x }
             exp_annotations: { summary: "The backup of member x is stale." }
+      - alertname: CairnRestoreHeld
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: restore_held, name: x }
+            exp_annotations: { summary: "The cluster is held after a restore, and starts nothing." }
       - alertname: CairnVolumeBackup
         eval_time: 20m
         exp_alerts:

@@ -80,6 +80,11 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "The backup of member {{ $labels.name }} is stale." }
+      - alert: CairnRestoreHeld
+        expr: max by (job, name) (cairn_problem{kind="restore_held"})
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "The cluster is held after a restore, and starts nothing." }
       - alert: CairnVolumeBackup
         expr: max by (job, name) (cairn_problem{kind="volume_backup"})
         for: 10m

@@ -140,6 +140,11 @@ impl World {
 
     /// A new host with an empty disk, off.
     pub fn host(&self) -> Arc<Host> {
+        self.host_with(self.ledger.clone())
+    }
+
+    /// A host of another cluster, whose tasks and tokens have a ledger of their own.
+    pub(crate) fn host_with(&self, ledger: Arc<Ledger>) -> Arc<Host> {
         let mut hosts = self.hosts.lock().unwrap();
         let id = hosts.len() as HostId + 1;
         let node = self.executor.create_node().name(format!("host-{id}")).build();
@@ -148,7 +153,7 @@ impl World {
         let rng = self.rng.child(&format!("machine {id}"));
         let clock = SimClock::draw(&mut rng.stream("clock"), 500);
         let shims = self.executor.create_node().name(format!("shims-{id}")).build();
-        let (ledger, trace) = (self.ledger.clone(), self.trace.clone());
+        let trace = self.trace.clone();
         let disk = SimDisk::new(format!("disk of host {id}"));
         let host = Arc::new(Host {
             id,

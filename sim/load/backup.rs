@@ -53,7 +53,7 @@ async fn all(client: &Client, revision: i64) -> Result<RangeResponse, ClientErro
     client.range(RangeRequest { key: from.clone(), range_end: from, revision, ..RangeRequest::default() }).await
 }
 
-async fn save(client: &Client) -> Result<Vec<u8>, ClientError> {
+pub(super) async fn save(client: &Client) -> Result<Vec<u8>, ClientError> {
     let (mut backup, mut bytes) = (client.backup(false).await?, Vec::new());
     while let Some((piece, _)) = backup.next().await? {
         bytes.extend_from_slice(&piece);

@@ -21,6 +21,7 @@ pub mod output;
 mod placement;
 pub mod protocol;
 pub mod readers;
+mod restores;
 pub mod services;
 pub mod stock;
 pub mod tasks;
@@ -30,7 +31,7 @@ pub mod unauthenticated;
 pub mod user_leases;
 pub mod users;
 mod vms;
-pub(crate) mod volume_backups;
+mod volume_backups;
 pub mod watchers;
 pub mod workflows;
 
@@ -105,6 +106,7 @@ impl Loads {
             Arc::<users::Users>::default(),
             Arc::<user_leases::UserLeases>::default(),
             Arc::new(operator::Operator),
+            Arc::new(restores::Restores),
         ])
     }
 

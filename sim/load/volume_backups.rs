@@ -98,7 +98,7 @@ impl Load for VolumeBackups {
     }
 }
 
-fn job(name: &str, command: &str, label: &str, options: TaskOptions) -> JobSpec {
+pub(super) fn job(name: &str, command: &str, label: &str, options: TaskOptions) -> JobSpec {
     let env = vec![EnvVar { name: LABEL.into(), value: label.into() }];
     let task = Some(TaskSpec { command: command.split(' ').map(String::from).collect(), env, ..TaskSpec::default() });
     let options = Some(TaskOptions { volumes: vec!["data".into()], ..options });
@@ -106,7 +106,7 @@ fn job(name: &str, command: &str, label: &str, options: TaskOptions) -> JobSpec 
 }
 
 /// A service of one teller.
-pub(crate) fn bank(name: &str, label: &str, backup: Option<BackupPolicy>) -> JobSpec {
+pub(super) fn bank(name: &str, label: &str, backup: Option<BackupPolicy>) -> JobSpec {
     let update = Some(Update { min_healthy_ms: Some(0), ..Update::default() });
     let service = Some(Service { count: 1, update, ..Service::default() });
     JobSpec { service, backup, ..job(name, "sim 1000000000 0 teller", label, TaskOptions::default()) }
@@ -170,7 +170,7 @@ async fn perform(verb: Verb, client: &Client, rng: &mut RngStream) -> Result<(),
 }
 
 /// Adopts a volume that has just one copy, if that is no part of a move.
-pub(crate) async fn adopt(client: &Client, volume: &str) -> Result<(), ClientError> {
+pub(super) async fn adopt(client: &Client, volume: &str) -> Result<(), ClientError> {
     let mut copies = client.list_volumes().await?.copies;
     copies.retain(|it| it.copy.as_ref().is_some_and(|copy| copy.name == volume));
     match &copies[..] {

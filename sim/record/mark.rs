@@ -114,6 +114,7 @@ pub const MARKS: &[&str] = &[
     "a request of one of etcd's clients waited for another leader",
     "a request to campaign waited for the disk",
     "a restore failed after it had reverted the disk",
+    "a restored cluster went on with the data from after its backup",
     "a retry got the first answer",
     "a revoked worker lost its assignments",
     "a rotten disk did no harm",

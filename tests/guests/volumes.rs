@@ -381,3 +381,32 @@ fn a_move_against_an_affinity_is_refused() {
     site.refused(&["vm", "move", "a"], "worker 2 is excluded by the anti_affinity to the job cache");
     site.done(&["job", "stop", "cache"]);
 }
+
+#[test]
+fn a_guest_that_writes_is_backed_up_and_restored_on_another_worker() {
+    let site = Site::start();
+    let backup = format!("backup = {{ to = '{}', env = {{ RESTIC_PASSWORD = 'sesame' }} }}", site.path("repository"));
+    site.done(&["job", "run", &site.file(&backup, "")]);
+    site.write("first");
+    // Each number goes to the end of the disk before it goes to its start, which a copy reads first.
+    let put = "for at in 30000 8; do echo $n | dd of=/dev/vda seek=$at conv=sync,fsync; done";
+    site.ask("a", &format!("sh -c 'n=0; while n=$((n+1)); do {put}; done' >/dev/null 2>&1 & sleep 1"));
+    site.done(&["volume", "backup", "a"]);
+    site.write("second");
+    site.done(&["vm", "snapshot", "a", "after"]);
+
+    let other = 5 - site.home();
+    site.done(&["volume", "restore", "a", "--worker", &other.to_string()]);
+    until("the guest has the backup's disk", || site.read("a") == "first");
+    assert_eq!(site.home(), other);
+    let number = |at: u32| site.ask("a", &format!("dd if=/dev/vda skip={at} count=1 2>/dev/null | tr -d '\\0'"));
+    let [end, start] = [30_000, 8].map(|at| number(at).parse::<u64>().unwrap());
+    assert!(end == start || end == start + 1, "{end} and {start} are not of one moment");
+
+    site.write("third");
+    site.done(&["vm", "stop", "a"]);
+    site.done(&["volume", "backup", "a"]);
+    site.done(&["volume", "restore", "a"]);
+    site.done(&["vm", "start", "a"]);
+    assert_eq!(site.read("a"), "third");
+}

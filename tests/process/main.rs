@@ -37,6 +37,7 @@ mod printing;
 mod privilege;
 mod problems;
 mod recovery;
+mod restores;
 mod running;
 mod scheduling;
 mod secrets;
@@ -46,6 +47,7 @@ mod shipping;
 mod shop;
 mod tasks;
 mod users;
+mod volume_backups;
 mod workflow_operations;
 mod workflows;
 

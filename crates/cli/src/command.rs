@@ -291,6 +291,16 @@ pub enum ClientCommand {
         #[command(subcommand)]
         command: secret::SecretCommand,
     },
+    /// Review and release a cluster that was restored from a backup
+    #[command(
+        after_help = "Example, after cairn snapshot restore --hold:\n  cairn restore status\n  cairn apply jobs\n  cairn restore release"
+    )]
+    Restore {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: crate::admin::restore::RestoreCommand,
+    },
     /// Create and revoke tokens for workers and programs
     #[command(after_help = "Examples:\n  cairn token create --worker --ttl 1h > join-token\n  \
         cairn token create --role cairn:metrics --name prometheus\n  cairn token list\n  cairn token revoke --worker 4")]
@@ -383,6 +393,7 @@ impl ClientCommand {
                 Self::Auth { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Namespace { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Secret { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Restore { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Token { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Audit { connection, audit } => audit.run(&connection).await.map(|()| 0),
                 Self::Bench { connection, load } => load.run(&connection).await.map(|()| 0),

@@ -10,4 +10,5 @@ extern crate cairn_model;
 
 pub mod controller;
 pub mod problems;
+pub mod restore;
 pub mod scheduler;

@@ -93,6 +93,8 @@ kinds! { |it|
     DeleteVolume (Work, 1) => work::delete_volume(it),
     RunBackup (Work, 2) => work::run_backup(it),
     ScheduleBackup (Work, 1) => work::schedule_backup(it),
+    ReportReturn (Work, 1) => work::report_return(it),
+    ChangeRestore (Work, 1) => work::change_restore(it),
     ChangeNetwork (Work, 1) => work::network(it),
     ChangeRun (Runs, 14) => runs::change(it),
     KeepHost (Runs, 6) => runs::host(it),

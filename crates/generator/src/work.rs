@@ -328,6 +328,15 @@ pub(crate) fn decide_copy(it: &Source<'_, '_>) -> DecideCopy {
     DecideCopy { worker: worker(it).id, copy, adopts: it.one_in(2) }
 }
 
+pub(crate) fn report_return(it: &Source<'_, '_>) -> ReportReturn {
+    let attempts = vec![FormerAttempt { token: it.below(100), name: name(it), ..default() }];
+    ReportReturn { worker: worker(it).id, work: it.one_in(2).then(|| FormerWork { attempts, ..default() }) }
+}
+
+pub(crate) fn change_restore(it: &Source<'_, '_>) -> ChangeRestore {
+    ChangeRestore { verb: it.pick(&[1, 2, 3, 3]), owner: volume(it).owner() }
+}
+
 pub(crate) fn delete_volume(it: &Source<'_, '_>) -> DeleteVolume {
     DeleteVolume { name: volume(it).name, force: it.one_in(2) }
 }

@@ -93,6 +93,9 @@ pub fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), bef
     if job.stopped {
         return failure("was stopped", "");
     }
+    if reply.is_held {
+        return success("is stored", cairn_model::rules::restore::IS_HELD.into());
+    }
     if is_suspending(reply) {
         return None;
     }

@@ -87,6 +87,7 @@ tables! {
     Accounts = "accounts",
     BlobReservations = "blob reservations",
     Secrets = "secrets",
+    Restore = "restore",
 }
 
 impl Table {

@@ -69,11 +69,12 @@ pub(crate) async fn enrol(
     let new_token = join_token(io, Role::Worker)?.filter(is_new);
     // A restore rolls token ids back, so even an equal id may belong to a new token.
     if let Some(joined) = log.joined()?.filter(|joined| joined.role() == MemberRole::Worker)
-        && reset::is_replaced(io, Identity::of(&joined).cluster, seeds, &servers(&joined)?).await
+        && let Some(is_held) = reset::replacement(io, Identity::of(&joined).cluster, seeds, &servers(&joined)?).await
     {
-        tracing::warn!("this worker's cluster was restored from a backup; stopping its tasks, and joining anew");
+        let tasks = if is_held { "keeping its instances until the release" } else { "stopping its tasks" };
+        tracing::warn!("this worker's cluster was restored from a backup; {tasks}, and joining anew");
         drop(log);
-        reset::reset(io).await?;
+        reset::leave(io, is_held).await?;
         log = Log::open(&*io.disk)?;
     }
     let uuid = log.uuid(|| draw_uuid(io))?;

@@ -22,6 +22,7 @@ mod certificate;
 mod controllers;
 mod divergence;
 mod enrol;
+mod former;
 mod identity;
 mod join;
 pub mod needed_blobs;
@@ -73,7 +74,7 @@ pub use self::certificate::AUTHORITIES_FILE;
 pub use self::enrol::{has_credential, known_servers};
 pub use self::identity::found;
 pub use self::reset::reset;
-pub use self::restore::{restore, restore_etcd};
+pub use self::restore::{restore, restore_etcd, restore_with};
 use crate::api::Health;
 use crate::remote::Remote;
 

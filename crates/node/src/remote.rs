@@ -51,6 +51,8 @@ const WARN_EVERY: u32 = 32;
 
 /// The cluster's state as seen by a worker that has no replica.
 pub struct Remote {
+    /// See [`Desired::has_former_attempts`].
+    pub(crate) has_former_attempts: std::sync::atomic::AtomicBool,
     /// Set if the cluster issues this worker's certificates.
     pub(crate) certified: std::sync::OnceLock<crate::certificate::Certified>,
     pub(crate) io: Io,
@@ -128,6 +130,7 @@ impl Remote {
         let uuid = uuid.to_vec().into();
         Arc::new(Self {
             certified: Default::default(),
+            has_former_attempts: Default::default(),
             io,
             identity,
             uuid,
@@ -462,6 +465,10 @@ impl Question {
 }
 
 impl Desired for Remote {
+    fn has_former_attempts(&self) -> bool {
+        self.has_former_attempts.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     fn look(&self) -> Result<Option<Look>, Fault> {
         Ok(self.lock().look.clone())
     }

@@ -1,6 +1,5 @@
 //! Takes a node out of its cluster without losing its volumes, so that it can join a cluster again or be restored.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_model::consensus::LOG_FILE;
@@ -16,7 +15,7 @@ use cairn_raft::log::{Log, RETIRED};
 use cairn_worker::{Desired, Refusal};
 use prost::Message as _;
 
-use crate::join;
+use crate::{former, join};
 
 /// How long attempts may take to end after their deadline.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,34 +38,46 @@ pub(crate) fn restored_id(old: ClusterId, random: u64) -> ClusterId {
 }
 
 /// Whether `new` was restored from a backup of `old`, or from a backup of the same cluster as `old`.
-fn replaces(new: ClusterId, old: ClusterId) -> bool {
+pub(crate) fn replaces(new: ClusterId, old: ClusterId) -> bool {
     let later = ((new.0 >> RESTORES_SHIFT) as u8).wrapping_sub((old.0 >> RESTORES_SHIFT) as u8).cast_signed();
     new != old && new.0 & LINEAGE == old.0 & LINEAGE && later >= 0
 }
 
 /// Whether a worker's cluster has given way to a restored one: a seed belongs to that, and no known server to the old.
-pub(crate) async fn is_replaced(io: &Io, own: ClusterId, seeds: &[Address], servers: &[Address]) -> bool {
-    let clusters = async |addresses: &[Address]| {
-        // Unlike `Status`, this call needs no user.
-        let answers = join::heard(io, NodeId(0), &addresses.iter().cloned().collect()).await;
-        answers.into_values().map(|answer| ClusterId(answer.cluster_id)).collect::<Vec<_>>()
-    };
-    let at_seeds = clusters(seeds).await;
-    at_seeds.iter().any(|cluster| replaces(*cluster, own))
-        && !at_seeds.contains(&own)
-        && !clusters(servers).await.contains(&own)
+/// If so, it returns whether the restored one is held.
+pub(crate) async fn replacement(io: &Io, own: ClusterId, seeds: &[Address], servers: &[Address]) -> Option<bool> {
+    // Unlike `Status`, this call needs no user.
+    let ask = async |addresses: &[Address]| join::heard(io, NodeId(0), &addresses.iter().cloned().collect()).await;
+    let at_seeds = ask(seeds).await;
+    let is_held = at_seeds.values().filter(|it| replaces(ClusterId(it.cluster_id), own)).map(|it| it.is_held).max()?;
+    let is_alive = at_seeds.values().any(|it| it.cluster_id == own.0)
+        || ask(servers).await.values().any(|it| it.cluster_id == own.0);
+    (!is_alive).then_some(is_held)
 }
 
 /// Stops the node's attempts, and retires its identity, log and state. Volumes and blobs stay. After a crash it can be
 /// repeated.
 pub async fn reset(io: &Io) -> Result<(), Fault> {
+    leave(io, false).await
+}
+
+/// Like [`reset`]. With `keeps_attempts`, [`former`] stops them later.
+pub(crate) async fn leave(io: &Io, keeps_attempts: bool) -> Result<(), Fault> {
     if let Some(launcher) = &io.launcher {
-        end_attempts(io, &**launcher).await?;
-        if let Err(fault) = write_report(&*io.disk) {
+        let identity = Log::open(&*io.disk).and_then(|log| log.identity()).ok().flatten();
+        if let Some(Err(error)) = identity.map(|identity| former::record(io, &**launcher, identity)) {
+            tracing::warn!(%error, "a restored cluster will not be told what this node has run");
+        }
+        // The report of a worker that is still held names the identity under which its attempts run.
+        let has_report = former::has_attempts(io).unwrap_or(false) && io.disk.size(REPORT_FILE).is_ok_and(|it| it > 0);
+        if keeps_attempts {
+            former::set_has_attempts(io, true)?;
+        } else {
+            end_work(io).await?;
+        }
+        if !has_report && let Err(fault) = write_report(&*io.disk) {
             tracing::warn!(%fault, "the cluster will not be told that this node's tasks have ended");
         }
-        let removed = launcher.overlay().map(|overlay| overlay.reconcile(&Topology::default()));
-        removed.transpose().context(|| "remove the devices of private networks".into())?;
     }
     let what = || format!("reset {}", io.disk.describe());
     let names = io.disk.list().context(what)?;
@@ -87,29 +98,43 @@ fn write_report(disk: &dyn Disk) -> Result<(), Fault> {
     // A node has drawn its uuid before it got its identity.
     let uuid = log.uuid(Default::default)?;
     let report = DeclareDead { worker: identity.id.0, uuid: uuid.to_vec().into() }.encode_to_vec();
-    let write = || {
-        let file = disk.open(REPORT_FILE)?.0;
-        file.set_len(report.len() as u64)?;
-        file.write(0, &report)?;
-        file.sync_data()
-    };
-    write().context(|| format!("write {REPORT_FILE}"))
+    write_file(disk, REPORT_FILE, &report).context(|| format!("write {REPORT_FILE}"))
+}
+
+pub(crate) fn write_file(disk: &dyn Disk, name: &str, bytes: &[u8]) -> std::io::Result<()> {
+    let file = disk.open(name)?.0;
+    file.set_len(bytes.len() as u64)?;
+    file.write(0, bytes)?;
+    file.sync_data()
+}
+
+pub(crate) fn read_file(disk: &dyn Disk, name: &str, bytes_max: u64) -> std::io::Result<Vec<u8>> {
+    let mut bytes = vec![0; disk.size(name)?.min(bytes_max) as usize];
+    disk.open(name)?.0.read(0, &mut bytes)?;
+    Ok(bytes)
 }
 
 /// After a reset, tells the cluster that the attempts of this node's former identity have ended. Those with `disconnect`
 /// would otherwise be held for up to a day. An unrelated cluster does not know the uuid, and refuses.
-pub(crate) async fn report_ended(io: Io, cluster: Arc<dyn Desired>) {
-    let read = || -> std::io::Result<DeclareDead> {
-        let mut bytes = vec![0; io.disk.size(REPORT_FILE)?.min(REPORT_BYTES_MAX) as usize];
-        io.disk.open(REPORT_FILE)?.0.read(0, &mut bytes)?;
-        Ok(DeclareDead::decode(&*bytes)?)
-    };
+pub(crate) async fn report_ended(io: &Io, cluster: &dyn Desired) {
+    let read =
+        || -> std::io::Result<_> { Ok(DeclareDead::decode(&*read_file(&*io.disk, REPORT_FILE, REPORT_BYTES_MAX)?)?) };
     // Without its uuid, the command would pass for root's.
     let Some(report) = read().ok().filter(|report| !report.uuid.is_empty()) else { return };
     while let Err(Refusal::Failed(_)) = cluster.execute(Kind::DeclareDead(report.clone()), REQUEST_TIMEOUT).await {
         io.clock.sleep(REPORT_PAUSE).await;
     }
     let _ = io.disk.remove(REPORT_FILE);
+}
+
+/// Ends the node's attempts, and its part in private networks.
+pub(crate) async fn end_work(io: &Io) -> Result<(), Fault> {
+    if let Some(launcher) = &io.launcher {
+        end_attempts(io, &**launcher).await?;
+        let removed = launcher.overlay().map(|overlay| overlay.reconcile(&Topology::default()));
+        removed.transpose().context(|| "remove the devices of private networks".into())?;
+    }
+    former::set_has_attempts(io, false)
 }
 
 /// Stops all attempts and removes their directories, whose tokens the next cluster may give again.

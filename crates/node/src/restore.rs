@@ -7,11 +7,11 @@ use cairn_model::error::{Context, Fault, ImportError};
 use cairn_model::ids::{Address, ClusterId, Index, Term};
 use cairn_model::io::Io;
 use cairn_model::limits::REVISIONS_SKIPPED_MAX;
-use cairn_model::proto::v1::{BackupHead, JoinReply, Member, MemberRole};
+use cairn_model::proto::v1::{BackupHead, JoinReply, Member, MemberRole, RestoreRecord};
 use cairn_raft::codec;
 use cairn_raft::log::{Identity, Log};
 use cairn_state::backup::Reader;
-use cairn_state::snapshot::{Import, refound};
+use cairn_state::snapshot::{Import, RestoreOptions, refound_with};
 use cairn_state::{etcd, snapshot};
 use raft::eraftpb::ConfState;
 
@@ -30,19 +30,32 @@ use crate::reset::restored_id;
 /// The directory already holds a member, the backup is invalid or corrupt, or `skipped` is out of range. No member is
 /// created.
 pub fn restore<R: Read>(io: &Io, backup: R, address: &Address, skipped: u64) -> Result<(Identity, BackupHead), Fault> {
+    restore_with(io, backup, address, skipped, false).map(|(identity, head, _)| (identity, head))
+}
+
+/// Like [`restore`], and also returns the record of the restore. A cluster that `holds` starts nothing until an operator
+/// releases it; that needs a backup of format 9 or later.
+pub fn restore_with<R: Read>(
+    io: &Io,
+    backup: R,
+    address: &Address,
+    skipped: u64,
+    holds: bool,
+) -> Result<(Identity, BackupHead, RestoreRecord), Fault> {
     check_skipped(skipped)?;
     let mut backup = Reader::open(backup).map_err(unusable)?;
     let mut head = backup.head().clone();
     let origin =
         Origin { cluster: ClusterId(head.cluster_id), applied: (Index(head.applied_index), Term(head.applied_term)) };
-    let identity = found(io, address, origin, skipped, |mut import| {
-        while let Some(chunk) = backup.chunk()? {
-            import.add(&chunk)?;
-        }
-        import.finish(head.digest)
-    })?;
+    let (identity, record) =
+        found(io, address, origin, RestoreOptions { skipped, holds, now: io.clock.wall() }, |mut import| {
+            while let Some(chunk) = backup.chunk()? {
+                import.add(&chunk)?;
+            }
+            import.finish(head.digest)
+        })?;
     head.revision += skipped;
-    Ok((identity, head))
+    Ok((identity, head, record))
 }
 
 /// Like [`restore`], for a snapshot of etcd.
@@ -54,7 +67,8 @@ pub fn restore_etcd(
 ) -> Result<Identity, Fault> {
     check_skipped(skipped)?;
     let origin = Origin { cluster: ClusterId(io.rng.stream("lineage").bits()), applied: etcd::APPLIED };
-    found(io, address, origin, skipped, |import| snapshot.import(import))
+    let options = RestoreOptions { skipped, holds: false, now: io.clock.wall() };
+    found(io, address, origin, options, |import| snapshot.import(import)).map(|(identity, _)| identity)
 }
 
 fn check_skipped(skipped: u64) -> Result<(), Fault> {
@@ -82,9 +96,9 @@ fn found(
     io: &Io,
     address: &Address,
     Origin { cluster, applied }: Origin,
-    skipped: u64,
+    options: RestoreOptions,
     build: impl FnOnce(Import) -> Result<(), ImportError>,
-) -> Result<Identity, Fault> {
+) -> Result<(Identity, RestoreRecord), Fault> {
     let place = io.disk.describe();
     let mut log = Log::open(&*io.disk)?;
     if let Some(identity) = log.identity()? {
@@ -115,7 +129,7 @@ fn found(
     let conf_state = |id: u64| codec::conf_state_bytes(&ConfState { voters: vec![id], ..ConfState::default() });
     let mut auth_key = [0; 32];
     io.rng.stream("secrets").fill(&mut auth_key);
-    let founder = refound(&*io.disk, index, founder, conf_state, auth_key, skipped)?;
+    let (founder, record) = refound_with(&*io.disk, index, founder, conf_state, auth_key, options)?;
     let founded = JoinReply {
         cluster_id: restored_id(cluster, io.rng.stream("cluster").bits()).0,
         id: founder.id,
@@ -125,5 +139,5 @@ fn found(
     // The commit point: after this write, the directory holds a member.
     log.establish_at(&founded, applied)?;
     io.disk.sync_dir().context(|| format!("restore to {place}"))?;
-    Ok(Identity::of(&founded))
+    Ok((Identity::of(&founded), record))
 }

@@ -45,6 +45,9 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
     let Enrolled { log, uuid, joined } = enrol::enrol(&io, &seeds, &address, builder.wants_certificate).await?;
     let (identity, servers) = (Identity::of(&joined), enrol::servers(&joined)?);
     let remote = Remote::new(io.clone(), identity, uuid, address.clone(), servers.clone(), seeds);
+    let has_former_attempts =
+        crate::former::has_attempts(&io).map_err(|error| Fault::because("list the data directory", error))?;
+    remote.has_former_attempts.store(has_former_attempts, std::sync::atomic::Ordering::Relaxed);
     if builder.wants_certificate {
         let _ = remote.certified.set(Certified::new(&io)?);
     } else {
@@ -64,7 +67,8 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
         io.spawn.spawn("watch", Box::pin(remote.clone().run())),
         io.spawn.spawn("address", Box::pin(announce(io.clone(), remote.clone(), life))),
         io.spawn.spawn("servers", Box::pin(keep_servers(remote.clone(), servers, keeper))),
-        io.spawn.spawn("former attempts", Box::pin(crate::reset::report_ended(io.clone(), remote.clone()))),
+        io.spawn
+            .spawn("former attempts", Box::pin(crate::former::report_and_await_release(io.clone(), remote.clone()))),
         io.spawn.spawn("readiness", Box::pin(ready(remote.clone(), health.clone()))),
     ];
     if io.certificate_seconds().is_some() {

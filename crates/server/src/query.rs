@@ -20,7 +20,7 @@ use cairn_model::time::{ClusterTime, Monotonic};
 use cairn_state::kv::Store;
 use cairn_state::namespace::permit::Deployer;
 use cairn_state::table::View;
-use cairn_state::{command, job, lease, namespace, network, task, worker, workflow};
+use cairn_state::{command, job, lease, namespace, network, restore, task, worker, workflow};
 use futures_util::future::BoxFuture;
 use tonic::Status;
 
@@ -128,6 +128,15 @@ impl Server {
                 Kind::CompareSecret(asked) => {
                     told(self.read(options, caller, Comparison(self.keyring(), asked)).await?, Answer::CompareSecret)
                 }
+                Kind::GetRestore(_) => told(
+                    self.read(
+                        options,
+                        caller,
+                        RestoreStatus { lacks_sealing_key: cairn_worker::Desired::lacks_sealing_key(self) },
+                    )
+                    .await?,
+                    Answer::GetRestore,
+                ),
                 Kind::ListAudit(list) => told(self.read(options, caller, list).await?, Answer::ListAudit),
                 Kind::LocateActor(locate) => told(self.read(options, caller, locate).await?, Answer::LocateActor),
                 Kind::GetActorTicket(get) => told(self.read(options, caller, get).await?, Answer::GetActorTicket),
@@ -240,6 +249,19 @@ impl Query for TxnRequest {
     }
 }
 
+struct RestoreStatus {
+    lacks_sealing_key: bool,
+}
+
+impl Query for RestoreStatus {
+    type Answer = v1::GetRestoreReply;
+
+    fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<Self::Answer, NoAnswer> {
+        rights.all()?;
+        Ok(cairn_control::restore::status(head, rows, self.lacks_sealing_key)?)
+    }
+}
+
 /// The hash of all keys up to a revision (0: the newest).
 pub struct HashUpto(pub i64);
 
@@ -322,7 +344,12 @@ impl Query for v1::ListWorkers {
         rights.in_namespace(None, Permission::View)?;
         let mut workers = worker::all(rows)?;
         let is_visible = |namespace: &str| rights.in_namespace(Some(namespace), Permission::View).is_ok();
+        let first_member = restore::record(rows)?.map_or(0, |record| record.first_member);
         for worker in &mut workers {
+            // A worker from before a restore keeps its lease for a while, only to fence its tasks.
+            if worker.id < first_member {
+                worker.set_status(v1::WorkerStatus::Offline);
+            }
             worker.volumes.retain(|name| is_visible(namespace::of_volume(name)));
             worker.discard.retain(|name| is_visible(namespace::of_volume(name)));
             worker.rollback_reserves.retain(|reserve| is_visible(namespace::of(&reserve.job)));
@@ -334,9 +361,9 @@ impl Query for v1::ListWorkers {
 impl Query for v1::GetJob {
     type Answer = v1::GetJobReply;
 
-    fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetJobReply, NoAnswer> {
+    fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetJobReply, NoAnswer> {
         rights.in_namespace(Some(namespace::of(&self.name)), Permission::View)?;
-        Ok(job::get(rows, &self.name)?)
+        Ok(v1::GetJobReply { is_held: restore::is_held(head), ..job::get(rows, &self.name)? })
     }
 }
 
@@ -361,6 +388,8 @@ impl Query for v1::PlanJob {
         let permitted = deployer.check(&v1::command::Kind::PutJob(put))?.and(job::check_change(head, rows, &spec)?);
         let mut reply = match permitted.and(network::allocation::check_put(rows, &spec)?.map(drop)) {
             Err(reject) => v1::PlanJobReply { refusal: reject.to_string(), ..Default::default() },
+            // The workers register only at the release.
+            Ok(()) if restore::is_held(head) => v1::PlanJobReply::default(),
             Ok(()) if spec.service.is_some() => controller::plan(head, rows, &spec)?,
             Ok(()) => v1::PlanJobReply { tasks: scheduler::plan_steps(head, rows, &spec)?, ..Default::default() },
         };

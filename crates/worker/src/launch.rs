@@ -52,10 +52,12 @@ pub(crate) fn launch(task: &Task) -> Option<Launch> {
     })
 }
 
-/// Tells an attempt its worker's address, and an instance its index. The job's own values take precedence.
+/// Tells an attempt its worker's address, and an instance its index and its release. The job's own values take precedence.
 pub(crate) fn add_identity(launch: &mut Launch, task: &Task) {
     let mut variables = vec![("CAIRN_ADDRESS", launch.host.clone())];
     variables.extend(task.instance.as_ref().map(|instance| ("CAIRN_INDEX", instance.place.to_string())));
+    let release = task.instance.as_ref().map(|instance| instance.release).filter(|release| *release > 0);
+    variables.extend(release.map(|release| (cairn_model::rules::restore::RELEASE_VARIABLE, format!("{release:016x}"))));
     for (name, value) in variables {
         if launch.env.iter().chain(&launch.secrets).all(|(other, _)| other != name) {
             launch.env.push((name.into(), value));

@@ -26,6 +26,7 @@ pub(crate) struct Lease {
 
 /// Renews the lease for as long as the worker lives.
 pub(crate) async fn keep(shared: Arc<Shared>) {
+    shared.await_end_of_former_attempts().await;
     let clock = shared.io.clock.clone();
     // A new cluster raises its format just after the first registration, and only then stores all of its fields.
     let mut soon = 5_u32;
@@ -70,6 +71,11 @@ impl Shared {
             Ok(Err(why)) => return Err(Refusal::Failed(format!("this worker is not up to date: {why}"))),
             Err(_) => return Err(Refusal::Failed("this worker is not up to date".into())),
         }
+        // Otherwise an instance could start empty here, beside the data that this worker has brought along.
+        let until = clock.now() + cairn_model::limits::INVENTORY_PATIENCE;
+        while before.is_none() && clock.now() < until && self.has_unreported_volumes() {
+            clock.sleep(TICK).await;
+        }
         self.check_ready()?;
         let before = *self.lease();
         if before.is_none() && self.draining.load(Ordering::Relaxed) {
@@ -94,6 +100,11 @@ impl Shared {
             }
             other => Err(Refusal::Failed(format!("an answer of another kind: {other:?}"))),
         }
+    }
+
+    fn has_unreported_volumes(&self) -> bool {
+        matches!(self.desired.volumes(), Ok(Some(work)) if work.awaits_inventory)
+            && self.io.launcher.as_ref().is_some_and(|launcher| !launcher.volumes().is_empty())
     }
 
     /// A worker that cannot supervise its attempts must get no new ones.

@@ -173,6 +173,13 @@ pub trait Desired: Send + Sync + 'static {
         false
     }
 
+    /// Whether the attempts on this machine are still those of the cluster before a restore. The worker then leaves them
+    /// and their networks alone, and does not register.
+    #[doc(hidden)]
+    fn has_former_attempts(&self) -> bool {
+        false
+    }
+
     /// The servers from which this worker can fetch missing blobs.
     fn servers(&self) -> Vec<Address> {
         Vec::new()
@@ -332,6 +339,9 @@ impl Worker {
     pub async fn drain(self, patience: Duration, removed: bool) {
         let Self { shared, lease, _rounds, networks } = self;
         let clock = &shared.io.clock;
+        if shared.desired.has_former_attempts() {
+            return;
+        }
         // Have the attempts stop first, because that does not depend on reaching the cluster.
         shared.removed.store(removed, Ordering::Relaxed);
         shared.draining.store(true, Ordering::Relaxed);
@@ -373,6 +383,12 @@ impl Worker {
 }
 
 impl Shared {
+    async fn await_end_of_former_attempts(&self) {
+        while self.desired.has_former_attempts() {
+            self.io.clock.sleep(TICK).await;
+        }
+    }
+
     async fn set_status(&self, status: WorkerStatus) -> Result<(), Refusal> {
         let away_ms = if self.config.ends_services { 0 } else { WORKER_AWAY.as_millis() as u64 };
         let is_watched = self.is_watched.load(Ordering::Relaxed);

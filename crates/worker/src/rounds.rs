@@ -40,6 +40,7 @@ pub(crate) struct Round {
 
 /// Runs a round when a task changes or an attempt ends, and periodically.
 pub(crate) async fn run(shared: Arc<Shared>) {
+    shared.await_end_of_former_attempts().await;
     let clock = shared.io.clock.clone();
     // A view from before the node's start may assign an attempt that has already ended.
     while !matches!(clock.timeout(REQUEST_TIMEOUT, shared.desired.up_to_date()).await, Ok(Ok(()))) {

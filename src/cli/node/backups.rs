@@ -6,8 +6,11 @@ use std::time::Duration;
 use age::x25519::Recipient;
 use cairn_cli::units::{Amount, span};
 use cairn_drivers::storage::encrypted;
+use cairn_drivers::storage::repository::Repository;
+use cairn_drivers::storage::user_files::free_if_shared;
 use cairn_model::error::{Context as _, Fault};
 use cairn_model::io::{Spawn, Worker, own};
+use cairn_model::rules::backup::check_repository;
 use cairn_node::Node;
 use cairn_node::backups::Schedule;
 use clap::Args;
@@ -15,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::config::Config;
-use crate::cli::snapshot::Directory;
+use crate::cli::snapshot::{Directory, InRepository};
 
 /// A file's name has whole seconds.
 const EVERY: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 24 * 3_600);
@@ -26,6 +29,12 @@ pub struct Backups {
     /// Write encrypted backups into this directory, which must exist
     #[arg(long, value_name = "DIR")]
     backup_dir: Option<PathBuf>,
+    /// Write them to this repository of restic instead, which must exist; it gets each image and artifact once
+    #[arg(long, value_name = "REPOSITORY")]
+    backup_to: Option<String>,
+    /// File with restic's variables, such as RESTIC_PASSWORD=…, one on each line
+    #[arg(long, value_name = "FILE")]
+    backup_env: Option<PathBuf>,
     /// Public key of age (age1…) that they are encrypted to; repeatable
     #[arg(long, value_name = "PUBLIC KEY")]
     backup_encrypt_to: Vec<String>,
@@ -41,8 +50,14 @@ pub struct Backups {
 }
 
 #[derive(Debug)]
+enum Destination {
+    Directory(PathBuf),
+    Repository(Repository),
+}
+
+#[derive(Debug)]
 pub struct Plan {
-    dir: PathBuf,
+    destination: Destination,
     recipients: Vec<Recipient>,
     every: Duration,
     keep: usize,
@@ -56,14 +71,27 @@ impl Backups {
         let every = self.backup_every.or(Amount::read("backup_every", config.backup_every.as_ref(), span)?);
         let keep = self.backup_keep.or(config.backup_keep);
         let with_blobs = self.backup_with_blobs || config.backup_with_blobs;
-        let Some(dir) = self.backup_dir.or(config.backup_dir.clone()) else {
-            let is_wanted = !keys.is_empty() || every.is_some() || keep.is_some() || with_blobs;
-            return if is_wanted {
-                Err(Fault::new("scheduled backups need a directory: give backup_dir"))
-            } else {
-                Ok(None)
+        let env_file = self.backup_env.or(config.backup_env.clone());
+        let destination =
+            match (self.backup_dir.or(config.backup_dir.clone()), self.backup_to.or(config.backup_to.clone())) {
+                (Some(_), Some(_)) => return Err(Fault::new("give backup_dir or backup_to, and not both")),
+                (_, None) if env_file.is_some() => return Err(Fault::new("backup_env goes only with backup_to")),
+                (Some(dir), None) => Destination::Directory(dir),
+                // Tasks may inherit the node's own variables.
+                (None, Some(_)) if env_file.is_none() => {
+                    return Err(Fault::new("backup_to needs backup_env, a file with RESTIC_PASSWORD=…"));
+                }
+                (None, Some(address)) => {
+                    check_repository("backup_to", &address).map_err(|reject| Fault::new(reject.to_string()))?;
+                    Destination::Repository(Repository { address, env_file })
+                }
+                (None, None) if keys.is_empty() && every.is_none() && keep.is_none() && !with_blobs => return Ok(None),
+                (None, None) => {
+                    return Err(Fault::new(
+                        "scheduled backups need a directory or a repository: give backup_dir or backup_to",
+                    ));
+                }
             };
-        };
         if keys.is_empty() {
             return Err(Fault::new("a backup has all secrets: give backup_encrypt_to, a public key from age-keygen"));
         }
@@ -77,7 +105,7 @@ impl Backups {
             return Err(Fault::new(format!("backup_keep: {keep}; must be from 1 to {KEEP_MAX}")));
         }
         Ok(Some(Plan {
-            dir,
+            destination,
             recipients: recipients.context(|| "read backup_encrypt_to".into())?,
             every,
             keep,
@@ -94,17 +122,41 @@ impl Plan {
         spawn: &dyn Spawn,
         (data_dir, floor): (&Path, u64),
     ) -> Option<impl Future<Output = ()> + use<>> {
-        let Self { dir, recipients, every, keep, with_blobs } = self;
-        let directory = Directory { dir, recipients, with_blobs, data_dir: data_dir.into(), floor };
+        let Self { destination, recipients, every, keep, with_blobs } = self;
+        let path = match &destination {
+            Destination::Directory(dir) => dir,
+            Destination::Repository(repository) => Path::new(repository.address.trim_start_matches("local:")),
+        };
+        if free_if_shared(path, data_dir).is_some() {
+            tracing::warn!(path = %path.display(), "backups go to the disk of the data directory, and are lost with it; is a mount missing?");
+        }
+        let data_dir = data_dir.into();
+        let target = match destination {
+            Destination::Directory(dir) => {
+                Target::Directory(Directory { dir, recipients, with_blobs, data_dir, floor })
+            }
+            Destination::Repository(repository) => Target::Repository(InRepository {
+                repository,
+                recipients,
+                data_dir,
+                floor,
+                listing: Default::default(),
+            }),
+        };
         let (stop, stopping) = oneshot::channel();
         let (_running, ended) = oneshot::channel();
         let thread = own(spawn, "backups", Thread { runtime: Handle::current(), stopping, _running }, 1);
-        thread.try_send((Schedule::new(node, every, keep)?, directory)).ok()?;
+        thread.try_send((Schedule::new(node, every, keep)?, target)).ok()?;
         Some(async move {
             drop(stop);
             let _ = ended.await;
         })
     }
+}
+
+enum Target {
+    Directory(Directory),
+    Repository(InRepository),
 }
 
 struct Thread {
@@ -114,11 +166,17 @@ struct Thread {
 }
 
 impl Worker for Thread {
-    type Job = (Schedule, Directory);
+    type Job = (Schedule, Target);
 
     fn run(&mut self, jobs: &mut Vec<Self::Job>) {
-        for (schedule, directory) in jobs.drain(..) {
-            self.runtime.block_on(futures_util::future::select(&mut self.stopping, Box::pin(schedule.run(directory))));
+        for (schedule, target) in jobs.drain(..) {
+            let run = async {
+                match target {
+                    Target::Directory(directory) => schedule.run(directory).await,
+                    Target::Repository(repository) => schedule.run(repository).await,
+                }
+            };
+            self.runtime.block_on(futures_util::future::select(&mut self.stopping, Box::pin(run)));
         }
     }
 }

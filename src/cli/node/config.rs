@@ -75,6 +75,10 @@ pub struct Config {
     pub watch_progress_notify_interval: Option<Amount>,
     /// Directory of scheduled backups.
     pub backup_dir: Option<PathBuf>,
+    /// Repository of restic for them, in place of that.
+    pub backup_to: Option<String>,
+    /// File with restic's variables.
+    pub backup_env: Option<PathBuf>,
     /// Public keys that they are encrypted to.
     #[serde(default)]
     pub backup_encrypt_to: Vec<String>,

@@ -540,7 +540,7 @@ impl Start {
             }
             Role::Worker if backups.is_some() => {
                 return Err(Fault::new(
-                    "a node with the role of a worker keeps no state: give backup_dir to the servers",
+                    "a node with the role of a worker keeps no state: give backup_dir or backup_to to the servers",
                 ));
             }
             Role::Server

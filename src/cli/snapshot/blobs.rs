@@ -46,7 +46,7 @@ pub(super) async fn write(
     backup: &mut BackupFile<'_>,
     scratch: &Path,
 ) -> Result<(), Failure> {
-    for blob in add_state(client, serializable, backup, scratch).await? {
+    for blob in add_state(client, serializable, backup, scratch, bundle::head).await? {
         if !add_blob(client, &blob.file, backup).await? && !blob.is_for_revert {
             tell!("warning: no server that answers has {:.200} of {}", blob.file.name, blob.user);
             backup.write(&bundle::frame(bundle::MISSING))?;
@@ -55,12 +55,13 @@ pub(super) async fn write(
     Ok(backup.write(&bundle::END)?)
 }
 
-/// Returns the blobs that the state needs.
-async fn add_state(
+/// Writes the `head` for the length of the state, and then the state. Returns the blobs that it needs.
+pub(super) async fn add_state(
     client: &Client,
     serializable: bool,
     to: &mut BackupFile<'_>,
     scratch: &Path,
+    head: fn(u64) -> Vec<u8>,
 ) -> Result<Vec<Needed>, Failure> {
     let path = scratch.join("backup");
     let what = || "read the saved state".into();
@@ -69,7 +70,7 @@ async fn add_state(
     let bytes = download(client, serializable, &mut state).await?;
     // Its copy in the backup, and the database that is made of it.
     state.check_room(3 * bytes)?;
-    to.write(&bundle::head(state.finish()?.bytes))?;
+    to.write(&head(state.finish()?.bytes))?;
     user_files::pieces(&path, FILE_PIECE_BYTES).try_for_each(|piece| to.write(&piece.context(what)?))?;
     let disk = Arc::new(DataDir::open(&scratch.join("state"))?);
     Ok(blobs_of_backup(disk, &mut user_files::open(&path).context(what)?).map_err(|error| unusable(&path, error))?)
@@ -77,18 +78,29 @@ async fn add_state(
 
 /// Returns false if the cluster lacks the blob.
 async fn add_blob(client: &Client, file: &File, to: &mut BackupFile<'_>) -> Result<bool, Failure> {
-    let Some(mut pieces) = client.fetch_file(file).await? else { return Ok(false) };
+    let Some(pieces) = client.fetch_file(file).await? else { return Ok(false) };
     if file.bytes >= PROGRESS_BYTES && to.spared.is_none() {
         tell!("saving {:.200} ({})", file.name, bytes_text(file.bytes));
     }
+    to.write(&bundle::frame(file.hash.as_bytes()))?;
+    receive(client, file, pieces, |data| to.write(&bundle::frame(data))).await?;
+    Ok(to.write(&bundle::END).map(|()| true)?)
+}
+
+/// Passes the data of a blob to `write`.
+pub(super) async fn receive(
+    client: &Client,
+    file: &File,
+    mut pieces: tonic::Streaming<cairn_model::proto::v1::FilePiece>,
+    mut write: impl FnMut(&[u8]) -> Result<(), cairn_model::error::Fault>,
+) -> Result<(), Failure> {
     let broken =
         |why: &str| ClientError::Unavailable(format!("the backup was interrupted at {:.200}: {why}", file.name));
-    to.write(&bundle::frame(file.hash.as_bytes()))?;
     loop {
         let piece = client.within(client.timeout(), pieces.message()).await.ok_or_else(|| broken("no data arrives"))?;
         match piece.map_err(|status| broken(status.message()))? {
-            Some(piece) => to.write(&bundle::frame(&piece.data))?,
-            None => return Ok(to.write(&bundle::END).map(|()| true)?),
+            Some(piece) => write(&piece.data)?,
+            None => return Ok(()),
         }
     }
 }

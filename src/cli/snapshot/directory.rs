@@ -13,7 +13,7 @@ use super::file::BackupFile;
 use super::{blobs, download};
 
 /// In the data directory, because the state is not encrypted there.
-const SCRATCH: &str = "backup.tmp";
+pub(super) const SCRATCH: &str = "backup.tmp";
 
 pub(crate) struct Directory {
     pub(crate) dir: PathBuf,

@@ -4,6 +4,7 @@ mod blobs;
 mod directory;
 mod file;
 mod offline;
+mod restic;
 
 use std::io::{Cursor, Read, Seek};
 use std::path::{Path, PathBuf};
@@ -26,6 +27,7 @@ use serde_json::json;
 
 pub(crate) use self::directory::Directory;
 use self::file::{BackupFile, Encryption};
+pub(crate) use self::restic::InRepository;
 use crate::os;
 
 /// Bytes between two progress reports.
@@ -54,6 +56,10 @@ pub enum Snapshot {
         #[command(flatten)]
         encryption: Encryption,
     },
+    /// Download the servers' newest scheduled backup from a restic repository, decrypt it and verify it
+    #[command(after_help = "Example:\n  cairn snapshot download last.backup --from s3:https://s3.example.org/backups \
+        --env-file secrets/restic.env --identity secrets/backup.key")]
+    Download(restic::Download),
     /// Verify a backup or a snapshot of etcd, and print its revision and size
     #[command(after_help = "Example:\n  cairn snapshot status monday.backup -o json")]
     Status {
@@ -99,6 +105,9 @@ pub enum Snapshot {
         /// Mark the skipped revisions and all before them as compacted
         #[arg(long, requires = "bump_revision")]
         mark_compacted: bool,
+        /// Start and schedule nothing until `cairn restore release`, while the workers return and report
+        #[arg(long)]
+        hold: bool,
     },
 }
 
@@ -176,6 +185,7 @@ struct Checked {
     sealing_keys: Vec<String>,
     has_actors: bool,
     reuses_receipts: bool,
+    state: cairn_model::proto::v1::Head,
     blobs: Blobs,
 }
 
@@ -195,6 +205,34 @@ impl Checked {
                 "warning: {what} from after the backup will be issued again; if any may still be in use, restore \
                  to an empty directory with --bump-revision 1000000000 --mark-compacted"
             );
+        }
+    }
+
+    fn can_hold(&self) -> bool {
+        self.state.format >= cairn_model::rules::format::HELD_RESTORES
+    }
+
+    /// Says what the restore undoes or repeats, and what the operator must do about it.
+    fn warn_of_later_changes(&self, tokens: &[cairn_model::proto::v1::TokenRow], holds: bool) {
+        if holds {
+            tell!("the cluster is held: start it, restart its workers, and see: cairn restore status");
+        } else if self.state.jobs + self.state.tasks_live > 0 {
+            let advice = if self.can_hold() {
+                "restore to an empty directory with --hold"
+            } else {
+                "start no worker until the jobs are right"
+            };
+            tell!(
+                "warning: jobs start at once as they were in the backup, and tasks may repeat; to review that first, {advice}"
+            );
+        }
+        if self.state.auth_enabled {
+            tell!(
+                "warning: users, passwords and roles are as in the backup; delete again those that were deleted since"
+            );
+        }
+        for token in tokens {
+            tell!("the token {:?} with the role {:?} is void; create it again", token.name, token.role);
         }
     }
 
@@ -231,6 +269,7 @@ fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
         sealing_keys: reader.sealing_keys().into(),
         has_actors: reader.has_actors(),
         reuses_receipts: reader.reuses_receipts(),
+        state: reader.state().cloned().unwrap_or_default(),
         blobs: bundle.read_blobs(None).context(|| format!("read the blobs of {}", file.display()))?,
     })
 }
@@ -306,25 +345,37 @@ impl Snapshot {
                 download(&connection.client()?, *serializable, &mut backup).await?;
                 print(file, &backup.finish()?, connection.output);
             }
+            Self::Download(download) => download.run(connection.output)?,
             Self::Check { source } => offline::check(source, connection.output)?,
             Self::Salvage(salvage) => salvage.run(connection.output)?,
             Self::Status { source } => match source.verify(&source.identities()?)? {
                 Verified::Backup(checked) => print(&source.file, &checked, connection.output),
                 Verified::Etcd(snapshot) => print_etcd(&source.file, snapshot.contents(), connection.output),
             },
-            Self::Restore { source, data_dir, advertise, bump_revision, mark_compacted: _ } => {
+            Self::Restore { source, data_dir, advertise, bump_revision, mark_compacted: _, hold } => {
                 let (identities, skipped) = (source.identities()?, bump_revision.unwrap_or(0));
                 let mut sealing = "";
                 // Nothing is written before the whole file is verified.
                 let (identity, revision, needs) = match source.verify(&identities)? {
+                    Verified::Backup(checked) if *hold && !checked.can_hold() => {
+                        let found = checked.state.format;
+                        return Err(Failure::Refused(format!(
+                            "--hold needs a backup of format 9 or later, and this has format {found}"
+                        )));
+                    }
+                    Verified::Etcd(_) if *hold => {
+                        return Err(Failure::Refused("--hold: a snapshot of etcd has no jobs to hold".into()));
+                    }
                     Verified::Backup(checked) => {
                         let (mut from, io) = (source.open_state(&identities)?, os::io(data_dir, None)?);
-                        let (identity, head) = cairn_node::restore(&io, &mut from, advertise, skipped)?;
+                        let (identity, head, record) =
+                            cairn_node::restore_with(&io, &mut from, advertise, skipped, *hold)?;
                         let what = || format!("restore the blobs; delete {} before you try again", data_dir.display());
                         from.read_blobs(Some(data_dir)).context(what)?;
                         if skipped == 0 {
                             checked.warn_of_reuse();
                         }
+                        checked.warn_of_later_changes(&record.tokens, *hold);
                         for key in &checked.sealing_keys {
                             sealing = " --sealing-key FILE";
                             tell!("its secrets need the sealing key for {key}");

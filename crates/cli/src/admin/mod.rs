@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub(crate) mod debug;
 mod drain;
 pub(crate) mod namespace;
+pub(crate) mod restore;
 pub(crate) mod secret;
 mod status;
 pub(crate) mod token;

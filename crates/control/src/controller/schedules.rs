@@ -11,7 +11,7 @@ use cairn_model::rules::schedule::Schedule;
 use cairn_model::table::Read;
 use cairn_model::time::{ClusterTime, WallTime};
 use cairn_state::damage;
-use cairn_state::{calendar, command, job};
+use cairn_state::{calendar, command, job, restore};
 
 /// A cache of all jobs' parsed schedules, and the calendar's shift for which it is valid. An entry is refreshed when
 /// its job changes.
@@ -34,7 +34,7 @@ impl Schedules {
     /// # Errors
     /// The database failed.
     pub fn due(&mut self, head: &v1::Head, rows: &impl Read, soon: ClusterTime) -> Result<Vec<v1::Command>, Fault> {
-        let Some(now) = calendar::at(head, soon).filter(|_| head.jobs > 0) else {
+        let Some(now) = calendar::at(head, soon).filter(|_| head.jobs > 0 && !restore::is_held(head)) else {
             self.0.clear();
             return Ok(Vec::new());
         };

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::natural;
-use cairn_model::problems::{Problem, Scope, Subject};
+use cairn_model::problems::{Kind, Problem, Scope, Subject};
 use cairn_model::proto::v1::Head;
 use cairn_model::time::ClusterTime;
 use cairn_state::table::View;
@@ -43,6 +43,14 @@ impl Findings {
         workers::examine(head, rows, &mut findings)?;
         jobs::examine(head, rows, now, &mut findings)?;
         runs::examine(head, rows, now, &mut findings)?;
+        if cairn_state::restore::is_held(head) {
+            // No worker is registered and nothing is placed, for this one reason.
+            findings.problems.retain(|it| {
+                !matches!(it.kind, Kind::WorkerOffline | Kind::TasksWait | Kind::ServiceDegraded | Kind::VolumeBackup)
+            });
+            let text = "The cluster is held after a restore, and starts nothing. See: cairn restore status".to_owned();
+            findings.problems.push(Problem::new(Kind::RestoreHeld, Subject::Member, "cluster", text));
+        }
         Ok(findings)
     }
 

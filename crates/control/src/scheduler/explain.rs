@@ -23,7 +23,9 @@ pub fn explain_task(head: &Head, rows: &View, mut task: Task, wants_choice: bool
     let is_pending = task.phase() == TaskPhase::Pending;
     let mut reply =
         GetTaskReply { waiting_for: task::progress(&task).unwrap_or_default().into(), ..Default::default() };
-    if is_pending || wants_choice && !task::is_ended(&task) {
+    if is_pending && cairn_state::restore::is_held(head) {
+        reply.waiting_for = cairn_model::rules::restore::IS_HELD.into();
+    } else if is_pending || wants_choice && !task::is_ended(&task) {
         let workers = worker::of_members(rows)?;
         let mut scene = Scene::new(&workers, ClusterTime(head.cluster_time_ms));
         scene.load(rows, &task)?;

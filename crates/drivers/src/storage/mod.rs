@@ -12,6 +12,7 @@ mod listings;
 pub(crate) mod prepared;
 pub(crate) mod raw;
 pub(crate) mod removal;
+pub mod repository;
 pub mod restic;
 pub(crate) mod scratch;
 pub mod sealing;

@@ -22,3 +22,12 @@ pub const BACKUPS_LISTED_MAX: usize = 2_000;
 pub const BACKUP_COMMANDS_MAX: usize = 32;
 /// The lists and restores of one namespace that may be under way.
 pub const BACKUP_READERS_MAX: usize = 64;
+
+/// Bytes of what a returning worker reports of its former work.
+pub const FORMER_WORK_BYTES_MAX: usize = 256 * 1024;
+/// How long a released cluster waits for its workers to stop their old instances, and to register.
+pub const RELEASE_PATIENCE: Duration = Duration::from_secs(super::POWER_OFF_GRACE.as_secs() + 30);
+/// The findings in one answer about a restore.
+pub const RESTORE_FINDINGS_MAX: usize = 1_000;
+/// How long a new worker waits for the report of its volumes before it registers.
+pub const INVENTORY_PATIENCE: Duration = Duration::from_secs(10);

@@ -62,6 +62,7 @@ named! {
         Overloaded = "overloaded",
         CertificateExpires = "certificate_expires",
         BackupStale = "backup_stale",
+        RestoreHeld = "restore_held",
         WorkerOffline = "worker_offline",
         JobFailed = "job_failed",
         JobStalled = "job_stalled",

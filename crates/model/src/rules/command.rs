@@ -110,6 +110,8 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::Repair(repair) => damage::check(repair).map(drop),
         command::Kind::ChangeSecret(change) => super::secret::check_change(change),
         command::Kind::RunBackup(request) => super::backup::check_request(request),
+        command::Kind::ReportReturn(report) => super::restore::check_return(report),
+        command::Kind::ChangeRestore(change) => super::restore::check_change(change),
         command::Kind::ReserveBlob(blob) => super::namespace::quota::check_blob(blob),
         command::Kind::ChangeNetwork(change) => network::check(change),
         command::Kind::DecideCopy(_) | command::Kind::DeleteVolume(_) => Ok(()),

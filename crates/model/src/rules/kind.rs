@@ -199,6 +199,8 @@ use self::Visibility::Visible;
         Kind::ChangeSecret(it)   => row(User,                                      of_secret(it), Applied, Single,  SHORT,           Visible, 9),
         Kind::RunBackup(_)       => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, 9),
         Kind::ScheduleBackup(_)  => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
+        Kind::ReportReturn(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
+        Kind::ChangeRestore(_)   => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
             let growth = all().map(|one| one.growth).max().unwrap_or(Growth::None);

@@ -21,6 +21,7 @@ pub mod namespace;
 pub mod network;
 pub mod package;
 pub mod publish;
+pub mod restore;
 pub mod schedule;
 pub mod scheduling;
 pub mod secret;

@@ -451,6 +451,7 @@ impl v1::cluster_server::Cluster for ClusterService {
             executors,
             digest_index,
             digest,
+            is_held: self.0.reader.shared_view().is_ok_and(|view| cairn_state::restore::is_held(&view.0)),
         }))
     }
 

@@ -5,6 +5,8 @@ use cairn_model::headers::{CONFIRMED, OWN, VIEW};
 use cairn_model::limits::MESSAGE_BYTES_MAX;
 use cairn_model::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use cairn_model::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use cairn_model::proto::v1;
+use cairn_model::rules::format;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Streaming};
 
@@ -51,5 +53,41 @@ impl Backup {
             Some(Err(status)) => Err(broken(status.message().into())),
             None => Err(broken(format!("no data for {:?}", self.client.timeout))),
         }
+    }
+}
+
+impl Client {
+    /// Reads the state of the cluster's latest restore, and what has happened after its backup. For root.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. `Invalid` before the cluster has reached format 9.
+    pub async fn restore_status(&self) -> Result<v1::GetRestoreReply, ClientError> {
+        self.check_format(format::HELD_RESTORES).await?;
+        match self.query(v1::query_request::Kind::GetRestore(v1::GetRestore {})).await? {
+            v1::query_reply::Kind::GetRestore(reply) => Ok(reply),
+            other => Err(super::unexpected(&other)),
+        }
+    }
+
+    /// Releases a held cluster, whatever [`Self::restore_status`] finds. The hold ends once the workers are ready. For root.
+    ///
+    /// # Errors
+    /// See [`Self::restore_status`].
+    pub async fn release_restore(&self) -> Result<(), ClientError> {
+        self.change_restore(v1::change_restore::Verb::Release, String::new()).await
+    }
+
+    /// Lets an instance or a VM start on the volume that it has, although a worker has other data for it, or another
+    /// release has used that volume. For root.
+    ///
+    /// # Errors
+    /// See [`Self::restore_status`].
+    pub async fn accept_volume(&self, owner: &str) -> Result<(), ClientError> {
+        self.change_restore(v1::change_restore::Verb::Accept, self.qualified(owner)).await
+    }
+
+    async fn change_restore(&self, verb: v1::change_restore::Verb, owner: String) -> Result<(), ClientError> {
+        self.check_format(format::HELD_RESTORES).await?;
+        self.execute(v1::command::Kind::ChangeRestore(v1::ChangeRestore { verb: verb.into(), owner })).await.map(drop)
     }
 }

@@ -11,27 +11,38 @@ use cairn_model::proto::v1::{
 use cairn_model::rules::auth::principal;
 use cairn_model::rules::format;
 use cairn_model::table::Read;
+use cairn_model::time::WallTime;
 
 use crate::apply::Apply;
 use crate::rows::audit::entry;
 use crate::rows::{calendar, task, vm};
 use crate::schema::AUDIT;
+use crate::storage::Rows;
 use crate::wording::frozen;
 
 /// Appends a record, and drops the oldest beyond [`AUDIT_KEPT`].
 pub(crate) fn append(apply: &mut Apply<'_>, record: &AuditRecord) -> Result<(), Fault> {
-    if !apply.has(format::ACCESS) {
+    let now = calendar::now(&apply.head).unwrap_or_default();
+    append_to(&mut apply.head, &mut apply.rows, record, now)
+}
+
+/// Like [`append`], outside an entry.
+pub(super) fn append_to(
+    head: &mut v1::Head,
+    rows: &mut Rows<'_>,
+    record: &AuditRecord,
+    now: WallTime,
+) -> Result<(), Fault> {
+    if head.format < format::ACCESS {
         return Ok(());
     }
-    apply.head.audit_records += 1;
-    let number = apply.head.audit_records;
+    head.audit_records += 1;
+    let number = head.audit_records;
     let [user, action, target, detail] = [&record.user, &record.action, &record.target, &record.detail]
         .map(|text| task::cut(text, AUDIT_TEXT_BYTES_MAX).to_owned());
-    let at_ms = calendar::now(&apply.head).unwrap_or_default().0;
-    let record = AuditRecord { number, at_ms, user, action, target, detail };
-    AUDIT.put(&mut apply.rows, number, &record)?;
+    AUDIT.put(rows, number, &AuditRecord { number, at_ms: now.0, user, action, target, detail })?;
     if number > AUDIT_KEPT {
-        AUDIT.remove(&mut apply.rows, number - AUDIT_KEPT)?;
+        AUDIT.remove(rows, number - AUDIT_KEPT)?;
     }
     Ok(())
 }
@@ -106,7 +117,10 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             v1::BackupVerb::Restore => entry("volume restore", &it.owner, format!("{} {}", it.source, it.id).trim()),
             v1::BackupVerb::List | v1::BackupVerb::Unspecified => entry("volume backups", &it.owner, ""),
         },
-        Kind::ScheduleBackup(_) => return Ok(None),
+        Kind::ChangeRestore(it) if it.verb() != v1::change_restore::Verb::Finish => {
+            entry(&format!("restore {}", words(it.verb().as_str_name(), "VERB_")), &it.owner, "")
+        }
+        Kind::ScheduleBackup(_) | Kind::ChangeRestore(_) | Kind::ReportReturn(_) => return Ok(None),
         Kind::DeleteVolume(delete) => entry("volume delete", &delete.name, ""),
         Kind::DecideCopy(v1::DecideCopy { worker, copy, adopts }) => {
             let action = if *adopts { "volume adopt" } else { "volume discard" };

@@ -27,6 +27,7 @@ pub(crate) mod network;
 pub(crate) mod newer_fields;
 mod publish;
 pub(crate) mod repair;
+pub(crate) mod restore;
 mod room;
 mod save;
 pub(crate) mod secret;

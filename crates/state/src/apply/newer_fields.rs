@@ -89,7 +89,10 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
 }
 
 fn drop_format_9(command: &mut v1::Command) {
-    let of_manifest = |manifest: &mut v1::Manifest| manifest.first_name.clear();
+    let of_manifest = |manifest: &mut v1::Manifest| {
+        manifest.first_name.clear();
+        manifest.release = 0;
+    };
     let of_options = |options: &mut v1::TaskOptions| {
         options.secrets.iter_mut().for_each(|secret| secret.name.clear());
         options.capture = None;

@@ -87,6 +87,9 @@ pub(crate) fn register(
     let mut lease = lease(apply, &mut worker, 0);
     let to = if worker.drain_wanted { WorkerStatus::Draining } else { WorkerStatus::Online };
     go(apply, &mut worker, from, to)?;
+    if from.is_none() {
+        super::restore::on_first_registration(apply, NodeId(worker.id))?;
+    }
     if from == Some(WorkerStatus::Offline) {
         let title = event::worker_title(apply, NodeId(worker.id))?;
         event::note_node(apply, worker.id, EventDetail::WorkerReturned { worker: title })?;

@@ -168,6 +168,12 @@ impl<R: Read> Reader<R> {
         &self.head
     }
 
+    /// The head of its state, once the first chunk is read.
+    #[doc(hidden)]
+    pub fn state(&self) -> Option<&v1::Head> {
+        self.digest.head.as_ref()
+    }
+
     /// The executors that its state needs, once the first chunk is read.
     pub fn executors(&self) -> &[v1::ExecutorRow] {
         self.digest.head.as_ref().map_or(&[], |head| &head.executors)

@@ -15,7 +15,7 @@ use crate::apply::session::{self, Begin};
 use crate::apply::workflow::{self, object};
 use crate::apply::{
     self, Apply, access, actor, alarm, assign, audit, auth, calendar, damage, disconnect, event, executor, job, kv,
-    lease, network, newer_fields, repair, secret, service, task, tuple, upgrade, volume, worker,
+    lease, network, newer_fields, repair, restore, secret, service, task, tuple, upgrade, volume, worker,
 };
 use crate::command::{is_put_off, refusal, shorten_refusal};
 use crate::rows::credential;
@@ -216,6 +216,8 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
         command::Kind::ChangeNetwork(change) => answer(network::change(apply, change)?, reply::Kind::ChangeNetwork),
         command::Kind::RunBackup(it) => answer(volume::backups::run(apply, it)?, reply::Kind::RunBackup),
         command::Kind::ScheduleBackup(it) => Ok(reply::Kind::RunBackup(volume::backups::schedule(apply, it)?)),
+        command::Kind::ReportReturn(it) => answer(restore::report(apply, it)?, reply::Kind::Restore),
+        command::Kind::ChangeRestore(it) => answer(restore::change(apply, it)?, reply::Kind::Restore),
         command::Kind::DeleteVolume(delete) => answer(volume::delete(apply, delete)?, reply::Kind::DeleteVolume),
         command::Kind::ControlJob(control) => answer(job::control(apply, control)?, reply::Kind::ControlJob),
         command::Kind::ReportAway(report) => answer(service::report_away(apply, report)?, reply::Kind::ReportAway),

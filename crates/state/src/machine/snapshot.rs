@@ -19,7 +19,8 @@ use redb::Durability;
 
 use super::head_digest;
 use super::reader::StateReader;
-use crate::apply::{disconnect, tuple, volume};
+pub use crate::apply::restore::RestoreOptions;
+use crate::apply::{disconnect, restore, tuple, volume};
 use crate::rows::member;
 use crate::schema::{MEMBERS, REPLIES, SESSIONS};
 use crate::storage::database::{HEAD, StateFile, file_bytes, file_name, read_head, remove_file};
@@ -203,14 +204,29 @@ pub fn refound(
     auth_key: [u8; 32],
     skipped: u64,
 ) -> Result<v1::Member, Fault> {
+    let options = RestoreOptions { skipped, ..RestoreOptions::default() };
+    refound_with(disk, index, founder, conf_state, auth_key, options).map(|(founder, _)| founder)
+}
+
+/// Like [`refound`], and also returns the record of the restore. A state before format 9 cannot be held.
+pub fn refound_with(
+    disk: &dyn Disk,
+    index: Index,
+    founder: impl FnOnce(u64) -> v1::Member,
+    conf_state: impl FnOnce(u64) -> Bytes,
+    auth_key: [u8; 32],
+    options: RestoreOptions,
+) -> Result<(v1::Member, v1::RestoreRecord), Fault> {
+    let skipped = options.skipped;
     let name = file_name(index);
     let what = || format!("found a new cluster with {name} in {}", disk.describe());
     let db = StateFile::open(disk, &name, index)?;
     let txn = db.begin_write().context(what)?;
-    let founder = {
+    let founded = {
         let mut table = txn.open_table(HEAD).context(what)?;
         let mut head = read_head(&table)?;
         let mut rows = Rows::new(&txn, head.rows_digest);
+        let record = restore::on_restored(&mut head, &mut rows, options)?;
         for mut before in member::all(&rows)? {
             before.set_role(v1::MemberRole::Removed);
             MEMBERS.put(&mut rows, NodeId(before.id), &before)?;
@@ -246,10 +262,10 @@ pub fn refound(
         }
         head.rows_digest = rows.digest();
         table.insert((), &*head.encode_to_vec()).context(what)?;
-        founder
+        (founder, record)
     };
     txn.commit().context(what)?;
-    Ok(founder)
+    Ok(founded)
 }
 
 /// Deletes the file of an unused state, if it exists.

@@ -156,6 +156,7 @@ pub fn allows_worker(rows: &impl Read, id: u64, kind: &Kind) -> Result<bool, Fau
         // A drain that an operator has asked for is not the worker's to end.
         Kind::SetWorkerStatus(set) if !set.wish => (set.worker, Vec::new()),
         Kind::DeclareDead(declare) if !declare.uuid.is_empty() => (id, Vec::new()),
+        Kind::ReportReturn(report) => (report.worker, Vec::new()),
         Kind::ReportAway(report) => (report.worker, Vec::new()),
         Kind::ReportAttempt(report) => (id, vec![(report.task, report.token)]),
         Kind::ReportVolumes(report) => (report.worker, report.vms.iter().map(|vm| (vm.task, vm.token)).collect()),

@@ -20,6 +20,7 @@ pub mod member;
 pub mod namespace;
 pub mod network;
 pub mod publish;
+pub mod restore;
 pub mod room;
 pub mod scheduling;
 pub mod secret;

@@ -94,5 +94,6 @@ pub fn decodes(table: Table, key: &[u8], value: &[u8]) -> bool {
         Table::Accounts => any_of!(NAMESPACE_ACCOUNTS, WORKFLOW_ACCOUNTS),
         Table::BlobReservations => any_of!(BLOB_RESERVATIONS),
         Table::Secrets => any_of!(SECRETS, SEALED_VALUES),
+        Table::Restore => any_of!(RESTORES, RETURNS),
     }
 }

@@ -2,7 +2,8 @@
 
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::proto::v1::{
-    Event, Inventory, Job, JobRun, JobVersion, Network, OnceRow, Task, Volume, VolumeWork, Worker,
+    Event, FormerWork, Inventory, Job, JobRun, JobVersion, Network, OnceRow, RestoreRecord, Task, Volume, VolumeWork,
+    Worker,
 };
 use cairn_model::table::Table;
 
@@ -52,6 +53,11 @@ pub const INVENTORIES: TableOf<NodeId, Proto<Inventory>> = TableOf::new(Table::I
 pub(crate) const VOLUME_WORK: TableOf<NodeId, Proto<VolumeWork>> = TableOf::new(Table::VolumeWork);
 /// Networks by name.
 pub(crate) const NETWORKS: TableOf<&str, Proto<Network>> = TableOf::new(Table::Networks);
+
+/// The latest restore of the cluster, under the number 0.
+pub(crate) const RESTORES: TableOf<u64, Proto<RestoreRecord>> = TableOf::tagged(Table::Restore, b'r');
+/// What each worker has reported that returned after that restore, by its new id.
+pub(crate) const RETURNS: TableOf<NodeId, Proto<FormerWork>> = TableOf::tagged(Table::Restore, b'w');
 
 key! {
     /// A task on its worker.

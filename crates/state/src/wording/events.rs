@@ -120,6 +120,9 @@ codes! {
     /// `home` is a worker's id.
     VolumeAdopted { volume: &'a str, generation: u64, home: u64 } = "volume_adopted", "adopted"
         => format!("the volume {volume} of generation {generation} on worker {home}");
+    /// The times after `after_ms`, up to this event, do not run.
+    ScheduleResumed { after_ms: u64 } = "schedule_resumed", "released"
+        => "the schedule goes on after a restore, without its times since the backup".into();
     BackupStarted { owner: &'a str, task: u64 } = "backup_started", "backing up"
         => format!("the volume of {owner}, in task {task}");
     BackupStored { owner: &'a str } = "backup_stored", "backed up" => format!("the volume of {owner}");

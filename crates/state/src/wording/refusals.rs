@@ -65,6 +65,8 @@ codes! {
     NoRestoreTarget { owner: &'a str, reason: String } = "no_restore_target", Reject::Conflict
         => format!("{owner} could not run on a restored volume: {reason}");
 
+    ClusterIsHeld {} = "cluster_is_held", Reject::Conflict
+        => "the cluster is held after a restore; first: cairn restore release. An instance waits for its volume".into();
     WorkerNotFound { worker: u64 } = "worker_not_found", Reject::NotFound => format!("worker {worker}");
     WorkerHasLease { worker: u64 } = "worker_has_lease", Reject::Conflict
         => format!("worker {worker} still has its lease; turn its machine off, and wait until it is listed as offline");

@@ -274,3 +274,20 @@ fn a_silent_hypervisor_fails_the_probes() {
     supervisor.handle(at(15_000), Event::Vm(vm::Event::Done(Ok(Reply::State(RunState::Running)))));
     assert_eq!(supervisor.handle(at(16_000), Event::Tick), [Effect::Probe]);
 }
+
+#[test]
+fn a_freeze_ends_at_its_limit_or_with_a_stop_and_fails_no_probe() {
+    let freeze = || Event::Freeze(Duration::from_secs(10));
+    let mut supervisor = started(Config { probes: Some(health::Timing::new(0, true)), ..CONFIG }, NEVER, None);
+    assert_eq!(supervisor.handle(at(1_000), Event::Tick), [Effect::Probe]);
+    assert_eq!(supervisor.handle(at(1_000), freeze()), [Effect::SetFrozen(true)]);
+    assert_eq!(supervisor.handle(at(6_000), Event::Probed(Err("timeout".into()))), []);
+    assert_eq!(supervisor.handle(at(10_999), Event::Tick), []);
+    assert_eq!(supervisor.handle(at(11_000), Event::Tick), [Effect::SetFrozen(false), Effect::Probe]);
+    assert!(matches!(supervisor.handle(at(11_001), Event::Probed(Err("sick".into())))[..], [Effect::PublishHealth(_)]));
+
+    assert_eq!(supervisor.handle(at(11_002), freeze()), [Effect::SetFrozen(true)]);
+    let stop = orders(NEVER, Some(Reason::Stopped));
+    assert_eq!(supervisor.handle(at(11_003), stop), [Effect::Terminate, Effect::SetFrozen(false)]);
+    assert_eq!(supervisor.handle(at(11_004), freeze()), []);
+}

@@ -35,7 +35,7 @@ use cairn_model::time::ClusterTime;
 use cairn_state::damage;
 use cairn_state::service::silent_from;
 use cairn_state::table::View;
-use cairn_state::{command, job, volume, worker};
+use cairn_state::{command, job, restore, volume, worker};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub use self::deployments::Discovery;
@@ -120,6 +120,11 @@ impl Services {
     /// The database failed.
     pub fn due(&mut self, head: &v1::Head, rows: &View, soon: ClusterTime) -> Result<Vec<v1::Command>, Fault> {
         self.workers.catch_up(head, rows)?;
+        if restore::is_held(head) {
+            let finish = v1::ChangeRestore { verb: v1::change_restore::Verb::Finish.into(), ..Default::default() };
+            let is_due = restore::can_finish(head, rows, soon)?;
+            return Ok(Vec::from_iter(is_due.then(|| command::plain(ROOT, Kind::ChangeRestore(finish)))));
+        }
         let cluster = Cluster::new(head, rows, soon, &self.workers);
         let changed = if head.jobs == 0 { BTreeSet::new() } else { changed_workers(&cluster, &mut self.standings) };
         let jobs = job::all(rows)?;

@@ -47,7 +47,7 @@ impl Scheduler {
     /// The next decisions; `None` if there are none. Only a `thorough` round looks for starving tasks.
     pub fn plan(&mut self, head: &Head, rows: &View, is_thorough: bool) -> Result<Option<AssignTasks>, Fault> {
         self.catch_up(head, rows, is_thorough)?;
-        if head.workers_live == 0 {
+        if head.workers_live == 0 || cairn_state::restore::is_held(head) {
             return Ok(None);
         }
         let plan = Round::new(self, head, rows).run(is_thorough)?;

@@ -138,3 +138,29 @@ fn a_damaged_archive_is_refused() {
         );
     }
 }
+
+#[test]
+fn a_mirror_has_what_has_changed_between_its_passes() {
+    let dir = tempfile::tempdir().unwrap();
+    let [root, store, copy] = ["root", "store", "copy"].map(|name| dir.path().join(name));
+    sample(&root);
+    let mut mirror = super::mirror::Mirror::new(&root, &store).unwrap();
+    mirror.precopy_settled_by(|| i64::MAX).unwrap();
+
+    // The file keeps its size and its time of modification.
+    let sparse = File::options().write(true).open(root.join("data/sparse")).unwrap();
+    let before = sparse.metadata().unwrap();
+    while sparse.metadata().is_ok_and(|now| (now.ctime(), now.ctime_nsec()) == (before.ctime(), before.ctime_nsec())) {
+        sparse.write_all_at(b"changed", 1 << 20).unwrap();
+    }
+    sparse.set_modified(before.modified().unwrap()).unwrap();
+    fs::remove_file(root.join("data/empty")).unwrap();
+    fs::write(root.join("data/new"), "new").unwrap();
+    fs::rename(root.join("data"), root.join("renamed")).unwrap();
+
+    mirror.complete(std::time::Instant::now() + std::time::Duration::from_secs(3_600)).unwrap();
+    let mut layout = mirror.assemble(&copy).unwrap();
+    assert_same(&root, &copy, true);
+    layout.drop_privileges();
+    assert!(layout.tree.entries.iter().any(|entry| entry.mode == 0o541));
+}

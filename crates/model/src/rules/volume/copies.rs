@@ -9,7 +9,7 @@ use crate::limits::{EXIT_MESSAGE_BYTES_MAX, VOLUME_REPORTS_MAX, VOLUMES_MAX};
 use crate::proto::v1::{CopyRole, Inventory, ReportVolumes, VolumeCopy};
 
 /// The greatest generation that a worker may report. It leaves the counter of tokens room to grow.
-const GENERATION_MAX: u64 = 1 << 62;
+pub(crate) const GENERATION_MAX: u64 = 1 << 62;
 
 impl VolumeCopy {
     /// Whether a move has made or left it.

@@ -127,6 +127,7 @@ impl Manifest {
         }
         self.check_saved_memory(&shape)?;
         self.shape = Some(shape);
+        self.release = placement.map_or(0, |placement| placement.release);
         self.generation = self.generation.max(token);
         self.revision += 1;
         Ok(())

@@ -28,10 +28,17 @@ fn instance_of(apply: &mut Apply<'_>, job: &Job, version: u64, place: u32) -> Re
     let Some(spec) = job::version(&apply.rows, &job.name, version)?.filter(|spec| spec.service.is_some()) else {
         return Ok(None);
     };
-    if owns_volume(&spec, place) && !volume::ensure(apply, &job.name, place)? {
+    let is_on_all_workers = spec.service.as_ref().is_some_and(|service| service.on_all_workers);
+    if owns_volume(&spec, place) && !volume::ensure(apply, &job.name, place, is_on_all_workers)? {
         return Ok(None);
     }
-    prototype(&apply.rows, job, version, &spec, place).map(Some)
+    let mut task = prototype(&apply.rows, job, version, &spec, place)?;
+    if apply.has(cairn_model::rules::format::HELD_RESTORES)
+        && let Some(instance) = &mut task.instance
+    {
+        instance.release = cairn_model::rules::restore::release_of(&spec);
+    }
+    Ok(Some(task))
 }
 
 /// Applies a decision, and returns whether it was still valid.

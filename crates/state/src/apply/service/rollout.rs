@@ -53,6 +53,8 @@ pub(crate) fn on_started(
     }
     ask(apply, job);
     let is_cold = instances(&apply.rows, &job.name)?.iter().all(|task| rows::task::is_ended(task) || task.stop_wanted);
+    // All instances end at the release, and none of the backup's version must start in their place.
+    let is_cold = is_cold || rows::restore::is_held(&apply.head);
     let good = rows::job::version(&apply.rows, &job.name, job.good_version)?;
     let is_good = good.as_ref().is_some_and(|good| is_alike(good, spec));
     let is_continued = before.is_some_and(|before| is_alike(before, spec));
@@ -218,6 +220,7 @@ pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Faul
         }
     }
     reserve::release(apply, job)?;
+    crate::apply::volume::guards::on_good(apply, job)?;
     job.good_version = job.version;
     jobs::on_good(apply, job)?;
     job.changes += 1;

@@ -13,14 +13,14 @@ use cairn_model::proto::v1::{
     Volume, VolumeCopy, VolumeWork, Worker, WorkerLease, WorkerStatus,
 };
 use cairn_model::rules::format;
-use cairn_model::rules::volume::check_name;
 use cairn_model::rules::volume::copies::{check_report, inventory_hash};
+use cairn_model::rules::volume::{check_name, owner_prefix};
 
 use super::{orders, places, settle};
 use crate::apply::{Apply, event, service};
 use crate::rows::feed::Change;
 use crate::rows::volume::copies::{of_volume, understands, work_row};
-use crate::rows::volume::{all, borrow, find, find_any, is_stranded};
+use crate::rows::volume::{all, borrow, find, find_any, guards, is_stranded};
 use crate::rows::{member, task, worker};
 use crate::schema::{INVENTORIES, VOLUME_WORK};
 use crate::wording::{EventDetail, frozen};
@@ -108,7 +108,9 @@ fn adopt(apply: &mut Apply<'_>, volume: &mut Volume, worker: u64, copy: &VolumeC
     volume.is_made = true;
     volume.manifest = None;
     change_work(apply, worker, |work| work.discard.retain(|other| other != copy))?;
-    if understands(&apply.rows, worker)? {
+    // A worker reports its volumes before it registers.
+    let is_new = apply.has(format::HELD_RESTORES) && worker::find(&apply.rows, NodeId(worker))?.is_none();
+    if is_new || understands(&apply.rows, worker)? {
         orders::push_activation(volume);
     }
     let detail = EventDetail::VolumeAdopted { volume: &copy.name, generation: copy.generation, home: worker };
@@ -123,9 +125,15 @@ fn may_be_last(apply: &Apply<'_>, volume: &Volume, copy: &VolumeCopy) -> Result<
     Ok(is_gone && copy.role() != CopyRole::Partial && copy.generation >= volume.generation)
 }
 
-/// The row for a copy whose adoption replaces its owner's volume: one that was itself replaced.
+/// The row for a copy whose adoption replaces its owner's volume: one that was itself replaced, or an orphan that its
+/// owner waits for.
 fn replacement(apply: &Apply<'_>, copy: &VolumeCopy) -> Result<Option<Volume>, Fault> {
-    let replaced = find_any(&apply.rows, &copy.name)?.filter(|volume| volume.is_replaced);
+    let mut replaced = find_any(&apply.rows, &copy.name)?.filter(|volume| volume.is_replaced);
+    for volume in all(&apply.rows)?.into_iter().filter(|it| copy.name.starts_with(&owner_prefix(&it.job, None))) {
+        if guards::orphans(&apply.rows, &volume)?.iter().any(|(_, orphan)| orphan == copy) {
+            replaced = Some(volume);
+        }
+    }
     let Some(Volume { job, place, .. }) = replaced else { return Ok(None) };
     let volume = Volume { name: copy.name.clone(), job, place, ..Volume::default() };
     Ok((copy.role() != CopyRole::Partial && super::restore::can_replace(apply, &volume)?).then_some(volume))

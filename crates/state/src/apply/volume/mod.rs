@@ -16,6 +16,7 @@
 //! | `borrow` | the other tasks that use a service's volume |
 //! | [`backups`] | the tasks that back a volume up |
 //! | `restore` | the tasks that read backups, and the replacement of a volume |
+//! | [`guards`] | what keeps an instance from starting on the wrong data |
 //! | `copies` | what workers report, which copies they discard, and which one a stranded volume adopts |
 //! | `places` | the volumes of services, which outlive their job |
 //! | [`manifest`](cairn_model::rules::volume::manifest) | what a copy says about itself |
@@ -26,6 +27,7 @@ pub(crate) mod backups;
 mod borrow;
 mod copies;
 pub(crate) mod drain;
+pub(crate) mod guards;
 mod orders;
 mod places;
 mod reserves;
@@ -129,7 +131,8 @@ pub(crate) fn on_put(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec) -> Re
         Some(volume) => Volume { deletes_up_to: None, ..volume },
         None => {
             let is_made = vm::of(spec).is_some_and(|guest| !guest.volume.is_empty());
-            Volume { name: job.volume.clone(), job: job.name.clone(), is_made, ..Volume::default() }
+            let guard = if is_made { None } else { guards::of_new(apply, false) };
+            Volume { name: job.volume.clone(), job: job.name.clone(), is_made, guard, ..Volume::default() }
         }
     };
     settle(apply, volume)?;
@@ -181,7 +184,8 @@ fn bury(apply: &mut Apply<'_>, volume: Volume) -> Result<(), Fault> {
 /// any report arrives.
 pub(crate) fn on_assigned(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     borrow::note(apply, task)?;
-    let (Some(volume), Some(attempt)) = (of_task(&apply.rows, task)?, task.attempts.last()) else { return Ok(()) };
+    let (Some(mut volume), Some(attempt)) = (of_task(&apply.rows, task)?, task.attempts.last()) else { return Ok(()) };
+    guards::on_assigned(apply, &mut volume, task)?;
     let takes_orders = rows::volume::copies::understands(&apply.rows, attempt.worker)?;
     write(apply, &Volume { home: attempt.worker, attempt: attempt.token, takes_orders, ..used_by(volume, task) })
 }

@@ -24,15 +24,29 @@ fn owner(name: &str) -> Option<(String, u32)> {
 }
 
 /// Gives a place a volume unless it has one. Returns false if there are too many.
-pub(crate) fn ensure(apply: &mut Apply<'_>, job: &str, place: u32) -> Result<bool, Fault> {
+pub(crate) fn ensure(apply: &mut Apply<'_>, job: &str, place: u32, is_on_all_workers: bool) -> Result<bool, Fault> {
     if of_place(&apply.rows, job, place)?.is_some() {
         return Ok(true);
+    }
+    if is_on_all_workers && apply.has(format::HELD_RESTORES) {
+        // A worker gets a new id after a restore or a reset, and its instance with it.
+        for volume in rows::volume::places::of_job(&apply.rows, job)? {
+            if let Some(former) = volume.place
+                && rows::member::is_removed(&apply.rows, cairn_model::ids::NodeId(former.into()))?
+                && rows::volume::copies::of_volume(&apply.rows, &volume.name)?
+                    .iter()
+                    .any(|(id, _)| *id == u64::from(place))
+            {
+                return write(apply, &Volume { place: Some(place), ..volume }).map(|()| true);
+            }
+        }
     }
     if is_full(&apply.rows)? {
         return Ok(false);
     }
     let name = unused_name(apply, job, Some(place))?;
-    write(apply, &Volume { name, job: job.into(), place: Some(place), ..Volume::default() })?;
+    let guard = super::guards::of_new(apply, is_on_all_workers);
+    write(apply, &Volume { name, job: job.into(), place: Some(place), guard, ..Volume::default() })?;
     Ok(true)
 }
 

@@ -96,7 +96,9 @@ fn refusal<'a>(
     })?;
     let place = row_for(owner).place;
     let can_use_it = |spec: &JobSpec| place.map_or(vm::of(spec).is_some(), |place| owns_volume(spec, place));
-    Ok(if readers >= BACKUP_READERS_MAX {
+    Ok(if rows::restore::is_held(&apply.head) {
+        Some(RefusalDetail::ClusterIsHeld {})
+    } else if readers >= BACKUP_READERS_MAX {
         Some(RefusalDetail::TooManyRestores { limit: BACKUP_READERS_MAX as u64 })
     } else if job.is_some_and(|spec| !can_use_it(spec)) {
         Some(RefusalDetail::NoVolumeOwner { owner })

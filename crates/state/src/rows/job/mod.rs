@@ -74,7 +74,18 @@ pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
     let runs = runs.collect::<Result<_, Fault>>()?;
     let schedule = in_force.and_then(|spec| Schedule::read(&spec.schedule, &spec.timezone).ok());
     let next_ms = schedule.and_then(|it| it.upcoming(&job).next()).map_or(0, |next| next.0);
-    Ok(v1::GetJobReply { job: Some(job), versions, runs, instances, volume, hook, preparations, interface, next_ms })
+    Ok(v1::GetJobReply {
+        job: Some(job),
+        versions,
+        runs,
+        instances,
+        volume,
+        hook,
+        preparations,
+        interface,
+        next_ms,
+        is_held: false,
+    })
 }
 
 /// The versions that may start again without being put from a file: the newest, those that runs and deployments use,

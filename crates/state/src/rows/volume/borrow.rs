@@ -21,7 +21,10 @@ pub(super) fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
     };
     let owner = namespace::qualify(namespace::of_task(task), owner);
     task.borrowed = Some(match of_owner(rows, &owner)?.filter(|volume| volume.is_made) {
-        Some(volume) => Borrowed { waits_for: obstacle(rows, &volume)?, volume: volume.name, home: volume.home },
+        Some(volume) => {
+            let waits_for = super::guards::obstacle(rows, &volume, None)?.unwrap_or(obstacle(rows, &volume)?);
+            Borrowed { waits_for, volume: volume.name, home: volume.home }
+        }
         None => Borrowed { waits_for: frozen::volume::owner_has_none(&owner), ..Borrowed::default() },
     });
     Ok(())

@@ -18,7 +18,7 @@ pub(crate) fn understands(rows: &impl Read, worker: u64) -> Result<bool, Fault> 
 }
 
 /// The copies on all workers that are members.
-fn everywhere(rows: &impl Read) -> Result<Vec<(u64, VolumeCopy)>, Fault> {
+pub(super) fn everywhere(rows: &impl Read) -> Result<Vec<(u64, VolumeCopy)>, Fault> {
     let mut copies = Vec::new();
     INVENTORIES.all().for_each(rows, |row| {
         let worker = row.key()?;
@@ -57,6 +57,7 @@ pub fn list(rows: &impl Read, is_visible: &dyn Fn(&str) -> bool) -> Result<ListV
 fn outline(mut volume: Volume) -> Volume {
     volume.orders.truncate(1);
     volume.finished.clear();
+    volume.guard = None;
     volume.manifest = volume.manifest.map(|Manifest { generation, role, disk_bytes, used_bytes, .. }| Manifest {
         generation,
         role,
@@ -77,6 +78,8 @@ pub fn work(head: &Head, rows: &impl Read, worker: NodeId) -> Result<Option<Volu
         return Ok(None);
     }
     let mut work = work_row(rows, worker.0)?;
+    work.awaits_inventory =
+        head.format >= format::HELD_RESTORES && work.inventory_hash == 0 && worker::find(rows, worker)?.is_none();
     for name in std::mem::take(&mut work.ordered) {
         let Some(volume) = find(rows, &name)? else { continue };
         // A worker with a credential must not see the cluster's token, and accepts calls from servers alone.

@@ -4,6 +4,7 @@ pub mod backups;
 pub(crate) mod borrow;
 pub(crate) mod copies;
 pub mod drain;
+pub mod guards;
 pub(crate) mod orders;
 pub(crate) mod places;
 pub(crate) mod reserves;
@@ -68,10 +69,16 @@ pub(crate) fn is_stranded(rows: &impl Read, volume: &Volume) -> Result<bool, Fau
 /// Gives a pending task the present state of its volume, by which it is placed.
 pub fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
     borrow::attach(rows, task)?;
-    let (Some(volume), Some(instance)) = (of_task(rows, task)?, task.instance.as_mut()) else { return Ok(()) };
-    let waits_for = obstacle(rows, &volume)?;
+    let Some(volume) = of_task(rows, task)? else { return Ok(()) };
+    let waits_for = guards::obstacle(rows, &volume, Some(task))?.unwrap_or(obstacle(rows, &volume)?);
+    let Some(instance) = task.instance.as_mut() else { return Ok(()) };
     instance.home = volume.home;
-    instance.placement = Some(Placement { generation: volume.generation, is_made: volume.is_made, waits_for });
+    instance.placement = Some(Placement {
+        generation: volume.generation,
+        is_made: volume.is_made,
+        waits_for,
+        release: instance.release,
+    });
     Ok(())
 }
 

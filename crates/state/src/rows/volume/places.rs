@@ -21,6 +21,10 @@ pub(crate) fn of_place(rows: &impl Read, job: &str, place: u32) -> Result<Option
         }
         Ok(ControlFlow::Continue(()))
     })?;
+    // With `count = "all"`, a volume follows its worker to a new id, and keeps its name.
+    if found.is_none() && crate::rows::member::is_live(rows, cairn_model::ids::NodeId(place.into()))? {
+        found = of_job(rows, job)?.into_iter().find(|volume| volume.place == Some(place));
+    }
     Ok(found)
 }
 

@@ -1,0 +1,244 @@
+//! Compares a restored state with what its workers report: what has happened after the backup, and what may repeat.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_model::error::Fault;
+use cairn_model::ids::NodeId;
+use cairn_model::limits::RESTORE_FINDINGS_MAX;
+use cairn_model::proto::v1::{FormerAttempt, FormerWork, GetRestoreReply, Head, RestoreFinding, RestoreRecord};
+use cairn_model::rules::restore::release_of;
+use cairn_model::rules::schedule::Schedule;
+use cairn_model::rules::service::{hook_command, instance_of, wanted};
+use cairn_model::time::WallTime;
+use cairn_state::table::View;
+use cairn_state::volume::guards;
+use cairn_state::{calendar, job, restore, task, volume, worker};
+
+/// Skipped times of a schedule that are counted.
+const SKIPPED_MAX: usize = 100;
+
+/// The state of the latest restore. After the release, only the guards of volumes are still of interest.
+///
+/// `lacks_sealing_key` says that the answering server cannot open all secrets.
+pub fn status(head: &Head, rows: &View, lacks_sealing_key: bool) -> Result<GetRestoreReply, Fault> {
+    let record = restore::record(rows)?;
+    let mut review = Review {
+        rows,
+        record: record.clone().unwrap_or_default(),
+        findings: BTreeMap::new(),
+        returned: BTreeSet::new(),
+        running_jobs: BTreeSet::new(),
+        succeeded: BTreeMap::new(),
+        last_releases: BTreeMap::new(),
+    };
+    let mut returned_workers = 0;
+    restore::each_return(rows, |id, work| {
+        returned_workers += 1;
+        if restore::is_held(head) { review.read_report(id, work) } else { Ok(()) }
+    })?;
+    review.check_volumes()?;
+    if restore::is_held(head) {
+        review.check_workers()?;
+        review.check_jobs(calendar::now(head).unwrap_or_default())?;
+        review.check_tasks()?;
+        if head.runs_live > 0 {
+            let text = format!(
+                "{} runs go on from the backup, and their later steps may repeat; see: cairn workflow list",
+                head.runs_live
+            );
+            review.note("may_repeat", "workflows", text);
+        }
+        if lacks_sealing_key {
+            review.decide(
+                "sealing_key_missing",
+                "secrets",
+                "jobs with secrets cannot start; see: cairn cluster status".into(),
+            );
+        }
+    }
+    let mut findings = Vec::from_iter(review.findings.into_values());
+    findings.sort_by_key(|finding| !finding.needs_decision);
+    let omitted = findings.len().saturating_sub(RESTORE_FINDINGS_MAX) as u64;
+    findings.truncate(RESTORE_FINDINGS_MAX);
+    Ok(GetRestoreReply { record, hold: head.hold, returned_workers, findings, omitted })
+}
+
+struct Review<'a> {
+    rows: &'a View,
+    record: RestoreRecord,
+    /// One for each kind and subject.
+    findings: BTreeMap<(&'static str, String), RestoreFinding>,
+    /// The former ids of the workers that have returned.
+    returned: BTreeSet<u64>,
+    running_jobs: BTreeSet<String>,
+    /// The names of tasks, by their ids in the old cluster.
+    succeeded: BTreeMap<u64, String>,
+    /// The generation and the release of each volume's newest copy.
+    last_releases: BTreeMap<String, (u64, u64)>,
+}
+
+impl Review<'_> {
+    fn note(&mut self, kind: &'static str, subject: &str, text: String) -> &mut RestoreFinding {
+        // Workers choose the names that they report.
+        let subject = task::cut(subject, 200).to_owned();
+        let finding = RestoreFinding { kind: kind.into(), subject: subject.clone(), text, needs_decision: false };
+        self.findings.entry((kind, subject)).or_insert(finding)
+    }
+
+    fn decide(&mut self, kind: &'static str, subject: &str, text: String) {
+        self.note(kind, subject, text).needs_decision = true;
+    }
+
+    fn read_report(&mut self, id: NodeId, work: FormerWork) -> Result<(), Fault> {
+        self.returned.insert(work.worker);
+        for attempt in &work.attempts {
+            if attempt.has_succeeded {
+                self.succeeded.insert(attempt.task, attempt.name.clone());
+            }
+            // The tasks of a job's runs are numbered like instances, and have no release.
+            let of_service = instance_of(&attempt.name).filter(|_| attempt.release > 0);
+            match of_service {
+                Some((job, _)) if attempt.is_running => self.compare_instance(job, attempt)?,
+                None if attempt.token > self.record.last_token => {
+                    let end = if attempt.has_succeeded { "succeeded" } else { "was started" };
+                    let name = &attempt.name;
+                    let text = format!("{name:.200} {end} on worker {id} after the backup");
+                    self.note("ran_after_backup", name.split('/').next().unwrap_or_default(), text);
+                }
+                Some(_) | None => {}
+            }
+        }
+        for copy in work.volumes {
+            if copy.generation > self.record.last_token && volume::find(self.rows, &copy.name)?.is_none() {
+                let text = format!(
+                    "the backup lacks this volume; to use it: cairn volume adopt {:.200} --worker {id}",
+                    copy.name
+                );
+                self.note("volume_unknown", &copy.name, text);
+            }
+            let known = self.last_releases.entry(copy.name).or_default();
+            *known = (copy.generation, copy.release).max(*known);
+        }
+        Ok(())
+    }
+
+    fn compare_instance(&mut self, name: &str, attempt: &FormerAttempt) -> Result<(), Fault> {
+        self.running_jobs.insert(name.into());
+        let row = job::find(self.rows, name)?;
+        let Some(row) = row.filter(|row| !row.stopped || attempt.token <= self.record.last_token) else {
+            self.decide(
+                "job_unknown",
+                name,
+                "it was started after the backup, and the release stops it; deploy its file".into(),
+            );
+            return Ok(());
+        };
+        if attempt.token > self.record.last_token && attempt.release != release_of(&job::spec(self.rows, &row)?) {
+            if row.updated_ms > self.record.backup_ms {
+                self.note(
+                    "job_changed",
+                    name,
+                    "the file that was deployed after the restore differs from what runs".into(),
+                );
+            } else {
+                let text =
+                    "it runs another release than the backup's, to which it would go back; deploy its current file";
+                self.decide("job_changed", name, text.into());
+            }
+        }
+        Ok(())
+    }
+
+    fn check_volumes(&mut self) -> Result<(), Fault> {
+        for volume in volume::all(self.rows)?.into_iter().filter(|volume| volume.guard.is_some()) {
+            if let Some(text) = guards::orphan_obstacle(self.rows, &volume)? {
+                self.decide("volume_orphaned", &volume.owner(), text);
+            }
+            let Some(row) = job::find(self.rows, &volume.job)? else { continue };
+            let stored = volume.manifest.as_ref().map_or(0, |manifest| manifest.release);
+            let last = self.last_releases.get(&volume.name).map_or(stored, |(_, release)| *release);
+            if let Some(text) = guards::release_obstacle(&volume, release_of(&job::spec(self.rows, &row)?), last) {
+                self.decide("volume_newer", &volume.owner(), text);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_workers(&mut self) -> Result<(), Fault> {
+        for id in self.record.workers.clone() {
+            if !self.returned.contains(&id) {
+                let text =
+                    "it has not returned, and its instances may still run; restart it, unless its machine is gone";
+                self.decide(
+                    "worker_missing",
+                    &format!("worker {}", worker::title_of(self.rows, NodeId(id))?),
+                    text.into(),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn check_jobs(&mut self, now: WallTime) -> Result<(), Fault> {
+        for row in job::all(self.rows)?.into_iter().filter(|row| !row.stopped) {
+            let name = &row.name;
+            let spec = job::spec(self.rows, &row)?;
+            if wanted(&row, &spec) > 0 && !self.running_jobs.contains(name) {
+                self.note(
+                    "job_starts",
+                    name,
+                    format!("no returned worker runs it; to keep it from starting: cairn job stop {name}"),
+                );
+            }
+            if !hook_command(&spec).is_empty()
+                && row.rollout.as_ref().is_some_and(|it| !it.hook_succeeded && it.hook == 0)
+            {
+                self.note(
+                    "may_repeat",
+                    &format!("{name}/before"),
+                    "this migration runs at the release, and may have run before".into(),
+                );
+            }
+            let Some(schedule) = Schedule::read(&spec.schedule, &spec.timezone).ok().filter(|_| !row.paused) else {
+                continue;
+            };
+            let skipped = Vec::from_iter(schedule.upcoming(&row).take_while(|time| *time <= now).take(SKIPPED_MAX));
+            if let Some(first) = skipped.first() {
+                let count = if skipped.len() < SKIPPED_MAX {
+                    skipped.len().to_string()
+                } else {
+                    format!("{SKIPPED_MAX} or more")
+                };
+                let text =
+                    format!("{count} from {} on; to run it once: cairn job trigger {name}", schedule.text(*first));
+                self.note("times_skipped", name, text);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_tasks(&mut self) -> Result<(), Fault> {
+        task::each_live(self.rows, |live| {
+            let is_harmless =
+                live.instance.is_some() || live.prepares_on > 0 || cairn_model::rules::backup::work(&live).is_some();
+            if is_harmless || live.stop_wanted || live.submitted_at_ms > self.record.backup_ms {
+                return;
+            }
+            let name = task::name(&live);
+            let stop = format!("to prevent that: cairn task stop {}", live.id);
+            if self.succeeded.get(&live.id).is_some_and(|other| other == name) {
+                self.decide(
+                    "would_repeat",
+                    name,
+                    format!("it has succeeded after the backup, and would run again; {stop}"),
+                );
+            } else {
+                self.note(
+                    "may_repeat",
+                    name,
+                    format!("it had not ended in the backup, and runs at the release; {stop}"),
+                );
+            }
+        })
+    }
+}

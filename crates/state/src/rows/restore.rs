@@ -1,0 +1,49 @@
+//! Reads the cluster's latest restore, and the reports of the workers that have returned since.
+
+use cairn_model::error::Fault;
+use cairn_model::ids::NodeId;
+use cairn_model::limits::RELEASE_PATIENCE;
+use cairn_model::proto::v1::{FormerWork, Head, RestoreHold, RestoreRecord};
+use cairn_model::table::Read;
+use cairn_model::time::ClusterTime;
+
+use crate::rows::{member, worker};
+use crate::schema::{RESTORES, RETURNS};
+
+/// Whether no task may be assigned, and no job's controller may run.
+pub fn is_held(head: &Head) -> bool {
+    head.hold() != RestoreHold::None
+}
+
+/// `None` if the cluster was never restored from a backup of format 9 or later.
+pub fn record(rows: &impl Read) -> Result<Option<RestoreRecord>, Fault> {
+    RESTORES.get(rows, 0)
+}
+
+/// Calls `visit` for each worker that has returned, with its new id.
+pub fn each_return(
+    rows: &impl Read,
+    mut visit: impl FnMut(NodeId, FormerWork) -> Result<(), Fault>,
+) -> Result<(), Fault> {
+    RETURNS.all().for_each(rows, |row| visit(row.key()?, row.value()?))
+}
+
+/// Whether a release can end. It waits for all workers that have returned, so that no old instance runs beside a new one,
+/// and the first worker to register does not get every replica.
+pub fn can_finish(head: &Head, rows: &impl Read, now: ClusterTime) -> Result<bool, Fault> {
+    if head.hold() != RestoreHold::Releasing {
+        return Ok(false);
+    }
+    let record = record(rows)?.unwrap_or_default();
+    let mut is_ready = true;
+    RETURNS.all().for_each(rows, |row| {
+        is_ready &= worker::find(rows, row.key()?)?.is_some() || !member::is_live(rows, row.key()?)?;
+        Ok(())
+    })?;
+    // Until their former workers' leases have ended, the old instances count as running.
+    for id in record.workers {
+        let former = worker::find(rows, NodeId(id))?;
+        is_ready &= former.is_none_or(|it| it.status() == cairn_model::proto::v1::WorkerStatus::Offline);
+    }
+    Ok(is_ready || now.since(ClusterTime(record.released_ms)) >= RELEASE_PATIENCE)
+}

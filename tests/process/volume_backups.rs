@@ -1,0 +1,169 @@
+//! Backups of a service's volume with the real restic. They need root and cgroup v2.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use serde_json::Value;
+
+use super::running::{Running, node, run, text, until};
+
+/// Writes each number to `debit` before `credit`, and notes at its start what it has found.
+const LEDGER: &str = r#"
+name = "db"
+run = "always"
+run_as = "nobody"
+volumes = ["data"]
+update = { min_healthy = "off" }
+command = ["sh", "-c", """cd $VOLUME_DATA; echo $(cat debit credit) >found; echo {var:release} >>releases
+for n in $(seq 30000); do for file in debit credit; do echo $n >new; mv new $file; done; sleep 0.01; done"""]
+var = { release = 1 }
+"#;
+
+/// A server that runs nothing, and its worker-only nodes.
+pub(super) struct Site {
+    pub(super) server: Running,
+    pub(super) workers: Vec<Running>,
+    pub(super) dir: tempfile::TempDir,
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        self.workers.clear();
+        ["w2", "w3"].into_iter().for_each(|name| self.stop_tasks(name));
+    }
+}
+
+impl Site {
+    /// Any user can write to the directory `repositories`.
+    pub(super) fn start(dir: tempfile::TempDir, options: &[&str]) -> Self {
+        fs::create_dir_all(dir.path().join("repositories")).unwrap();
+        for path in [dir.path(), &dir.path().join("repositories")] {
+            fs::set_permissions(path, fs::Permissions::from_mode(0o777)).unwrap();
+        }
+        let options = [&["--bootstrap", "--role", "server"], options].concat();
+        let mut site =
+            Self { server: Running::member(dir.path(), "n1", "127.0.0.1:0", &options), workers: Vec::new(), dir };
+        site.add_worker("w2");
+        until("the worker is online", || site.cairn(0, "worker list").contains("online"));
+        site
+    }
+
+    pub(super) fn add_worker(&mut self, name: &str) {
+        let options = ["--role", "worker", "--join", &self.server.address];
+        self.workers.push(Running::member(self.dir.path(), name, "127.0.0.1:0", &options));
+    }
+
+    fn stop_tasks(&self, name: &str) {
+        run(&["stop-tasks", "--data-dir", self.dir.path().join(name).to_str().unwrap()]);
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = node();
+        command.args(shlex::split(line).unwrap()).env("CAIRN_ENDPOINTS", &self.server.address).current_dir(&self.dir);
+        command
+    }
+
+    #[track_caller]
+    pub(super) fn cairn(&self, status: i32, line: &str) -> String {
+        let output = self.command(line).output().unwrap();
+        let said = text(&output.stdout) + &text(&output.stderr);
+        assert_eq!(output.status.code(), Some(status), "{line}: {said}");
+        said
+    }
+
+    #[track_caller]
+    pub(super) fn says(&self, status: i32, line: &str, words: &str) {
+        let said = self.cairn(status, line);
+        assert!(said.contains(words), "{line}: {said}");
+    }
+
+    pub(super) fn json(&self, line: &str) -> Value {
+        let output = self.command(line).args(["-o", "json"]).output().unwrap();
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{line}: {}", text(&output.stderr)))
+    }
+
+    /// Writes `db.toml`, with more keys.
+    pub(super) fn write_ledger(&self, keys: &str) {
+        let keys = keys.replace("DIR", self.dir.path().to_str().unwrap());
+        fs::write(self.dir.path().join("db.toml"), format!("{LEDGER}{keys}")).unwrap();
+    }
+
+    /// A file in the ledger's volume; empty while that does not run.
+    pub(super) fn read(&self, file: &str) -> String {
+        text(&self.command(&format!("task exec db/0 -- sh -c 'cat $VOLUME_DATA/{file}'")).output().unwrap().stdout)
+    }
+}
+
+#[track_caller]
+fn assert_one_moment(found: &str) {
+    let numbers: Vec<u64> = found.split_whitespace().map(|word| word.parse().unwrap()).collect();
+    assert!(matches!(numbers[..], [debit, credit] if debit == credit || debit == credit + 1), "{found:?}");
+}
+
+#[test]
+fn a_volume_is_backed_up_while_it_changes_and_restored_after_its_worker_has_died() {
+    let mut site = Site::start(tempfile::tempdir().unwrap(), &[]);
+    site.cairn(0, "kv put password right");
+    site.write_ledger(
+        "backup = { to = 'DIR/repositories/db', before = 'update', keep = { last = 1 }, env = { RESTIC_PASSWORD = '{key:password}' } }",
+    );
+    site.says(0, "job run db.toml", "backup.to is a path");
+    site.says(0, "volume list", "none");
+    site.says(0, "volume backup db/0", "was frozen for");
+    let second = site.json("volume backup db/0")["backup"]["id"].clone();
+
+    // A wrong password fails the backup and the update behind it, and nothing else.
+    site.cairn(0, "kv put password wrong");
+    site.says(1, "job run db.toml --var release=2", "wrong password");
+    until("the failure is a problem", || site.server.status().to_string().contains("has a failed backup of db/0"));
+    assert_eq!(site.read("releases"), "1\n");
+    site.cairn(0, "kv put password right");
+    site.cairn(0, "job run db.toml --var release=3");
+    let listed = site.json("volume backups db/0");
+    assert_eq!((&listed[0]["id"], &listed[1]["cause"], &listed[2]), (&second, &"update".into(), &Value::Null));
+
+    site.cairn(0, "task exec db/0 -- sh -c 'echo later >$VOLUME_DATA/note'");
+    site.says(1, "volume restore db/0 --at 1d", "no backup that is old enough");
+    site.workers.clear();
+    site.stop_tasks("w2");
+    site.add_worker("w3");
+    until("the home is offline", || site.cairn(0, "worker list").contains("offline"));
+    let restored = site.json("volume restore db/0");
+    assert_eq!((&restored["home"], &restored["backup"]["id"]), (&3.into(), &listed[1]["id"]));
+    assert_one_moment(&site.read("found"));
+    assert_eq!((&*site.read("releases"), &*site.read("note")), ("1\n3\n", ""));
+
+    // The old volume has survived, and can be taken back.
+    site.add_worker("w2");
+    site.says(0, "volume list", "replaced");
+    site.cairn(0, &format!("volume adopt {} --worker 2", restored["replaced"]));
+    until("the old volume is in use", || site.read("note") == "later\n");
+}
+
+#[test]
+fn a_job_reads_a_private_copy_of_one_moment() {
+    let site = Site::start(tempfile::tempdir().unwrap(), &[]);
+    site.write_ledger("");
+    site.cairn(0, "job run db.toml");
+    let write = |command: &str, keys: &str| {
+        let file = format!(
+            "name = 'copy'\nvolumes_of = 'db/0'\nvolumes = ['data']\ncommand = ['sh', '-ec', '{command}']\n{keys}"
+        );
+        fs::write(site.dir.path().join("copy.toml"), file).unwrap();
+    };
+    write("true", "");
+    site.says(0, "job run copy.toml", "capture = true");
+
+    let out = site.dir.path().join("out");
+    write(
+        &format!("cd $VOLUME_DATA; (cat debit; sleep 1; cat credit) >{}; rm releases", out.display()),
+        "capture = true",
+    );
+    site.cairn(0, "job run copy.toml");
+    assert_one_moment(&fs::read_to_string(out).unwrap());
+    assert_eq!(site.read("releases"), "1\n");
+    let volumes =
+        || fs::read_dir(site.dir.path().join("w2/volumes")).unwrap().flatten().filter(|it| it.path().is_dir());
+    until("the capture is deleted", || volumes().count() == 1);
+}
