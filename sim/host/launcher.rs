@@ -210,6 +210,8 @@ impl SimLauncher {
         }
         if !request.options.volumes.is_empty() && request.options.volumes_of.is_empty() {
             self.ledger.enter(&launch.volume, task);
+        } else if request.options.backup.is_some() && request.options.capture.is_some() {
+            self.ledger.note_backup(task);
         } else if launch.guest.is_none() {
             self.ledger.note_without_volume(task);
         }

@@ -54,6 +54,8 @@ struct Inner {
     hosts: BTreeMap<Token, HostId>,
     /// The tasks that have begun without a volume of their own.
     without_volume: std::collections::BTreeSet<TaskId>,
+    /// The tasks that have begun to back a volume up.
+    backups: std::collections::BTreeSet<TaskId>,
     began: u64,
     cut_short: u64,
 }
@@ -122,6 +124,16 @@ impl Ledger {
 
     pub(crate) fn note_without_volume(&self, task: TaskId) {
         self.inner.lock().unwrap().without_volume.insert(task);
+    }
+
+    pub(crate) fn note_backup(&self, task: TaskId) {
+        self.inner.lock().unwrap().backups.insert(task);
+    }
+
+    /// Whether the task has begun, and is no backup.
+    pub(crate) fn is_other_work(&self, task: TaskId) -> bool {
+        let inner = self.inner.lock().unwrap();
+        inner.newest.contains_key(&task) && !inner.backups.contains(&task)
     }
 
     pub(crate) fn is_without_volume(&self, task: TaskId) -> bool {

@@ -88,7 +88,9 @@ pub fn check(
     let submissions = submissions.all();
     let mut by_mark: BTreeMap<u64, Vec<&Task>> = BTreeMap::new();
     let is_of_run = |task: &Task| task.spec.iter().flat_map(|spec| &spec.env).any(|it| it.name == SUBMITTED_BY);
-    for task in tasks.iter().filter(|task| task.job.is_empty() && !is_of_run(task)) {
+    // The cluster itself creates the tasks of backups, and the oracle of backups checks what they store.
+    let is_backup = |task: &Task| cairn_model::rules::backup::work(task).is_some();
+    for task in tasks.iter().filter(|task| task.job.is_empty() && !is_of_run(task) && !is_backup(task)) {
         by_mark.entry(mark(task).unwrap_or(u64::MAX)).or_default().push(task);
     }
     let check_task = |submission: &Submission, task: &Task| {

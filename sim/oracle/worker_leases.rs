@@ -1,6 +1,7 @@
 //! Oracle 8, checked on the log: a granted or renewed worker lease lasts its full duration in cluster time, regardless
 //! of decisions based on an older lease. A worker that has no lease gets no tasks (Gray & Cheriton, "Leases", 1989).
-//! Nor does a draining one, unless its drain moves volumes: an instance restarts there until its volume has left.
+//! Nor does a draining one, unless its drain moves volumes: an instance restarts there until its volume has left. A
+//! volume on a worker that an operator drains is still backed up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,8 +32,8 @@ pub struct WorkerLeases {
     last: Index,
     /// The state's format, as last seen in a reply.
     format: u32,
-    /// The assignments to draining workers that took effect.
-    to_draining: Vec<Assignment>,
+    /// The assignments to draining workers that took effect, and whether the drain moved volumes.
+    to_draining: Vec<(Assignment, bool)>,
 }
 
 /// A worker's state, derived from the entries.
@@ -59,10 +60,17 @@ impl Known {
 impl WorkerLeases {
     /// `attempts` knows what the workers have really started.
     pub(crate) fn check_drains(&self, attempts: &super::attempts::Ledger, violations: &Violations) {
-        for assignment in self.to_draining.iter().filter(|it| attempts.is_without_volume(TaskId(it.task))) {
+        let is_wrong = |(it, moves_volumes): &&(Assignment, bool)| {
+            if *moves_volumes {
+                attempts.is_without_volume(TaskId(it.task))
+            } else {
+                attempts.is_other_work(TaskId(it.task))
+            }
+        };
+        for (assignment, _) in self.to_draining.iter().filter(is_wrong) {
             violations.add(
                 "tasks go to workers that are there",
-                format!("a draining worker got a task without a volume: {assignment:?}"),
+                format!("a draining worker got a task that need not run there: {assignment:?}"),
             );
         }
     }
@@ -165,7 +173,8 @@ impl WorkerLeases {
                     let is_draining = |it: &&Assignment| {
                         self.may_have(it) && self.workers[&NodeId(it.worker)].status == WorkerStatus::Draining
                     };
-                    let taken: Vec<_> = assign.assignments.iter().filter(is_draining).copied().collect();
+                    let taken = assign.assignments.iter().filter(is_draining);
+                    let taken: Vec<_> = taken.map(|it| (*it, self.workers[&NodeId(it.worker)].moves_volumes)).collect();
                     self.to_draining.extend(taken);
                 } else if reply.assigned > usable {
                     let what = format!(
@@ -183,7 +192,7 @@ impl WorkerLeases {
     fn may_have(&self, assignment: &Assignment) -> bool {
         self.workers.get(&NodeId(assignment.worker)).is_some_and(|worker| {
             let is_held = self.now.since(worker.renewed) < WORKER_LEASE;
-            let is_open = worker.status == WorkerStatus::Online || worker.is_there() && worker.moves_volumes;
+            let is_open = worker.status == WorkerStatus::Online || worker.is_there() && worker.drain_wanted;
             is_open && worker.epoch == assignment.epoch && is_held
         })
     }
