@@ -249,6 +249,10 @@ pub fn refound_with(
         // Skip the fencing tokens issued since the copy was made: attempts, and the systems they wrote to, have seen
         // them.
         head.attempts_assigned = head.attempts_assigned.saturating_add(TOKENS_BEYOND_A_COPY);
+        if head.format >= cairn_model::rules::format::HELD_RESTORES {
+            // Tasks from after the copy may still run, and programs and scripts know them by their ids.
+            head.tasks_submitted = head.tasks_submitted.saturating_add(TOKENS_BEYOND_A_COPY);
+        }
         // The fencing tokens of workflow steps derive from this counter.
         head.run_fences = head.run_fences.saturating_add(TOKENS_BEYOND_A_COPY);
         if skipped > 0 {
