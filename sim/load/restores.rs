@@ -118,8 +118,8 @@ impl Drill {
         let started = |name: &str| self.ledger.bank().last_start(name).map(|start| (start.label, start.volume));
         let (db, late) = (started("db/0"), started("late/0").unwrap_or_default());
         self.old.down(Down::Kill);
-        // The leases end, and a scheduled time passes.
-        sleep(Duration::from_secs(61)).await;
+        // The leases end, and a scheduled time passes on the new server's clock too, which may be two minutes behind.
+        sleep(Duration::from_secs(181)).await;
 
         let holds = self.rng.chance(600);
         cairn_node::restore_with(&self.new.boot().0, &backup[..], &self.new.address(0), 0, holds)?;
@@ -141,6 +141,13 @@ impl Drill {
             );
         }
 
+        // Without a hold, the last worker may not have joined yet, and then nothing can know of its volumes.
+        let patience = Patience::begin(PATIENCE);
+        while self.client.list_workers().await?.iter().filter(|it| it.status() == WorkerStatus::Online).count()
+            < WORKERS
+        {
+            patience.pause("a worker does not return").await?;
+        }
         self.client.put_job(bank("late", "1", None), None).await?;
         healthy_on(&self.client, "web", WORKERS).await?;
         healthy_on(&self.client, "agent", WORKERS).await?;
@@ -259,13 +266,14 @@ mod tests {
 
     #[test]
     fn a_restore_of_an_old_backup_does_no_harm() {
-        for seed in 0..6 {
+        let failure = |seed| {
             let outcome = world::run(world::Seed(seed), Trace::default(), |world| async move {
                 let result = super::start(&world).await.unwrap();
                 assert!(world.ledger.violations.all().is_empty(), "{:?}", world.ledger.violations.all());
                 result.unwrap();
             });
-            assert!(outcome.is_ok(), "seed {seed}: {:?}", outcome.err());
-        }
+            outcome.err().map(|why| (seed, why))
+        };
+        assert_eq!(Vec::from_iter((20..26).filter_map(failure)), []);
     }
 }
