@@ -114,7 +114,7 @@ fn a_volume_is_backed_up_while_it_changes_and_restored_after_its_worker_has_died
     let second = site.json("volume backup db/0")["backup"]["id"].clone();
 
     // A wrong password fails the backup and the update behind it, and nothing else.
-    site.cairn(0, "kv put password wrong");
+    site.cairn(0, "kv put password mistyped");
     site.says(1, "job run db.toml --var release=2", "wrong password");
     until("the failure is a problem", || site.server.status().to_string().contains("has a failed backup of db/0"));
     assert_eq!(site.read("releases"), "1\n");

@@ -5,10 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::RESTORE_FINDINGS_MAX;
-use cairn_model::proto::v1::{FormerAttempt, FormerWork, GetRestoreReply, Head, RestoreFinding, RestoreRecord};
+use cairn_model::proto::v1::{
+    FormerAttempt, FormerWork, GetRestoreReply, Head, JobSpec, RestoreFinding, RestoreRecord,
+};
 use cairn_model::rules::restore::release_of;
 use cairn_model::rules::schedule::Schedule;
-use cairn_model::rules::service::{hook_command, instance_of, wanted};
+use cairn_model::rules::service::{hook_command, instance_of, owns_volume, volume_names, wanted};
+use cairn_model::rules::volume::owner_prefix;
 use cairn_model::time::WallTime;
 use cairn_state::table::View;
 use cairn_state::volume::guards;
@@ -28,6 +31,8 @@ pub fn status(head: &Head, rows: &View, lacks_sealing_key: bool) -> Result<GetRe
         findings: BTreeMap::new(),
         returned: BTreeSet::new(),
         running_jobs: BTreeSet::new(),
+        last_instances: BTreeMap::new(),
+        unknown_volumes: BTreeMap::new(),
         succeeded: BTreeMap::new(),
         last_releases: BTreeMap::new(),
     };
@@ -71,6 +76,10 @@ struct Review<'a> {
     /// The former ids of the workers that have returned.
     returned: BTreeSet<u64>,
     running_jobs: BTreeSet<String>,
+    /// Each service's newest attempt that has ended.
+    last_instances: BTreeMap<String, FormerAttempt>,
+    /// The volumes from after the backup, and their workers.
+    unknown_volumes: BTreeMap<String, NodeId>,
     /// The names of tasks, by their ids in the old cluster.
     succeeded: BTreeMap<u64, String>,
     /// The generation and the release of each volume's newest copy.
@@ -98,7 +107,13 @@ impl Review<'_> {
             // The tasks of a job's runs are numbered like instances, and have no release.
             let of_service = instance_of(&attempt.name).filter(|_| attempt.release > 0);
             match of_service {
-                Some((job, _)) if attempt.is_running => self.compare_instance(job, attempt)?,
+                Some((job, _)) if attempt.is_running => {
+                    self.running_jobs.insert(job.into());
+                    self.compare_instance(job, attempt)?;
+                }
+                Some((job, _)) if self.last_instances.get(job).is_none_or(|last| last.token < attempt.token) => {
+                    self.last_instances.insert(job.into(), attempt.clone());
+                }
                 None if attempt.token > self.record.last_token => {
                     let end = if attempt.has_succeeded { "succeeded" } else { "was started" };
                     let name = &attempt.name;
@@ -115,6 +130,7 @@ impl Review<'_> {
                     copy.name
                 );
                 self.note("volume_unknown", &copy.name, text);
+                self.unknown_volumes.insert(copy.name.clone(), id);
             }
             let known = self.last_releases.entry(copy.name).or_default();
             *known = (copy.generation, copy.release).max(*known);
@@ -123,18 +139,15 @@ impl Review<'_> {
     }
 
     fn compare_instance(&mut self, name: &str, attempt: &FormerAttempt) -> Result<(), Fault> {
-        self.running_jobs.insert(name.into());
         let row = job::find(self.rows, name)?;
         let Some(row) = row.filter(|row| !row.stopped || attempt.token <= self.record.last_token) else {
-            self.decide(
-                "job_unknown",
-                name,
-                "it was started after the backup, and the release stops it; deploy its file".into(),
-            );
+            let text = "it was started after the backup, and will not run after the release; deploy its file";
+            self.note("job_unknown", name, text.into()).needs_decision = attempt.is_running;
             return Ok(());
         };
-        if attempt.token > self.record.last_token && attempt.release != release_of(&job::spec(self.rows, &row)?) {
-            if row.updated_ms > self.record.backup_ms {
+        let release = release_of(&job::spec(self.rows, &row)?);
+        if attempt.token > self.record.last_token && attempt.release != release {
+            if !restore::releases_in_backup(self.rows, &self.record, name)?.contains(&release) {
                 self.note(
                     "job_changed",
                     name,
@@ -142,7 +155,7 @@ impl Review<'_> {
                 );
             } else {
                 let text =
-                    "it runs another release than the backup's, to which it would go back; deploy its current file";
+                    "it has run another release than the backup's, to which it would go back; deploy its current file";
                 self.decide("job_changed", name, text.into());
             }
         }
@@ -179,10 +192,53 @@ impl Review<'_> {
         Ok(())
     }
 
+    /// Checks the instances that get their volume's row, and so its guard, only at the release.
+    fn check_new_instances(&mut self, job: &str, spec: &JobSpec) -> Result<(), Fault> {
+        let Some(service) = &spec.service else { return Ok(()) };
+        let prefix = owner_prefix(job, None);
+        for (name, worker) in self.unknown_volumes.clone() {
+            let place = name.strip_prefix(&prefix).and_then(|rest| rest.rsplit_once('-')?.0.parse::<u32>().ok());
+            let owner = match place {
+                Some(_) if service.on_all_workers => format!("{job}/{worker}"),
+                Some(place) if place < service.count => format!("{job}/{place}"),
+                _ => continue,
+            };
+            if volume::of_owner(self.rows, &owner)?.is_none() {
+                self.findings.remove(&("volume_unknown", name.clone()));
+                let text =
+                    format!("it would wait for its volume; first: cairn volume adopt {name:.200} --worker {worker}");
+                self.decide("volume_orphaned", &owner, text);
+            }
+        }
+
+        // The data of a worker that has not returned may be in the job's backups.
+        if spec.backup.is_none() || self.record.workers.iter().all(|id| self.returned.contains(id)) {
+            return Ok(());
+        }
+        let mut starts_empty = service.on_all_workers;
+        for place in (0..service.count).filter(|place| owns_volume(spec, *place) && !volume_names(spec).is_empty()) {
+            starts_empty |= volume::of_owner(self.rows, &format!("{job}/{place}"))?.is_none_or(|it| !it.is_made);
+        }
+        if starts_empty {
+            let text = format!(
+                "a new instance starts empty, and may have backups; to restore those before it starts: cairn job stop {job}"
+            );
+            self.decide("volume_empty", job, text);
+        }
+        Ok(())
+    }
+
     fn check_jobs(&mut self, now: WallTime) -> Result<(), Fault> {
+        // After a power cut, no instance runs.
+        for (name, attempt) in std::mem::take(&mut self.last_instances) {
+            if !self.running_jobs.contains(&name) {
+                self.compare_instance(&name, &attempt)?;
+            }
+        }
         for row in job::all(self.rows)?.into_iter().filter(|row| !row.stopped) {
             let name = &row.name;
             let spec = job::spec(self.rows, &row)?;
+            self.check_new_instances(name, &spec)?;
             if wanted(&row, &spec) > 0 && !self.running_jobs.contains(name) {
                 self.note(
                     "job_starts",
@@ -209,8 +265,10 @@ impl Review<'_> {
                 } else {
                     format!("{SKIPPED_MAX} or more")
                 };
-                let text =
-                    format!("{count} from {} on; to run it once: cairn job trigger {name}", schedule.text(*first));
+                let text = format!(
+                    "{count} from {} on; to run it once after the release: cairn job trigger {name}",
+                    schedule.text(*first)
+                );
                 self.note("times_skipped", name, text);
             }
         }

@@ -108,6 +108,11 @@ impl Schedule {
             tracing::warn!("a scheduled backup waits until a quorum confirms that this member's state is current");
             return Ok(QUORUM_RETRY);
         }
+        if cairn_state::restore::is_held(&self.server.reader.shared_view()?.0) {
+            // The operator may still give this restore up, and its old state must not pass for the newest backup.
+            self.note(|it| it.due_ms = now);
+            return Ok(QUORUM_RETRY);
+        }
         archive.save(&self.client, &name).await?;
         tracing::info!(name, "wrote a backup");
         self.note(|it| (it.newest_ms, it.due_ms) = (now, now + it.every_ms));

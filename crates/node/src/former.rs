@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cairn_model::error::{Context, Fault};
+use cairn_model::error::{Context, Fault, Reject};
 use cairn_model::ids::ClusterId;
 use cairn_model::io::{Io, Launcher, lookup};
 use cairn_model::limits::{FORMER_WORK_BYTES_MAX, REQUEST_TIMEOUT, VOLUMES_MAX};
@@ -18,7 +18,7 @@ use cairn_worker::{Desired, Refusal};
 use prost::Message as _;
 
 use crate::remote::Remote;
-use crate::{Identity, reset};
+use crate::{Identity, Role, reset};
 
 /// The file with this node's [`FormerWork`], until that is reported.
 const WORK_FILE: &str = "retired-work";
@@ -79,10 +79,11 @@ pub(crate) fn set_has_attempts(io: &Io, are_there: bool) -> Result<(), Fault> {
 }
 
 /// Reports the former work of a node whose attempts have ended.
-pub(crate) async fn report(io: Io, cluster: Arc<dyn Desired>, identity: Identity) {
+pub(crate) async fn report(io: Io, cluster: Arc<dyn Desired>, identity: Identity, role: Role) {
     reset::report_ended(&io, &*cluster).await;
     let Some(work) = read(&io) else { return };
-    if reset::replaces(identity.cluster, ClusterId(work.cluster)) {
+    // The release waits for each node that has reported to register as a worker.
+    if role != Role::Server && reset::replaces(identity.cluster, ClusterId(work.cluster)) {
         send(&io, &*cluster, identity, Some(work)).await;
     }
     let _ = io.disk.remove(WORK_FILE);
@@ -101,17 +102,19 @@ pub(crate) async fn report_and_await_release(io: Io, remote: Arc<Remote>) {
         }
         remote.has_former_attempts.store(false, Ordering::Relaxed);
     }
-    report(io, remote.clone(), remote.identity).await;
+    report(io, remote.clone(), remote.identity, Role::Worker).await;
 }
 
 /// Repeats a report until it is answered, and returns the hold. A cluster before format 9 answers once it is upgraded.
 async fn send(io: &Io, cluster: &dyn Desired, identity: Identity, work: Option<FormerWork>) -> RestoreHold {
-    let report = ReportReturn { worker: identity.id.0, work };
+    let mut report = ReportReturn { worker: identity.id.0, work };
     loop {
         match cluster.execute(Kind::ReportReturn(report.clone()), REQUEST_TIMEOUT).await {
             Ok(reply::Kind::Restore(reply)) => return reply.hold(),
-            Ok(_) | Err(Refusal::Rejected(_)) => return RestoreHold::None,
-            Err(Refusal::Failed(_)) => io.clock.sleep(POLL).await,
+            // This worker was removed.
+            Err(Refusal::Rejected(Reject::NotFound(_))) => return RestoreHold::None,
+            Err(Refusal::Rejected(Reject::Invalid { .. })) if report.work.is_some() => report.work = None,
+            Ok(_) | Err(_) => io.clock.sleep(POLL).await,
         }
     }
 }

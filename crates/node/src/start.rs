@@ -167,8 +167,10 @@ impl NodeBuilder {
             io.spawn.spawn("address", Box::pin(join::announce(server.clone(), uuid, address.clone(), seeds))),
             io.spawn.spawn("digests", Box::pin(divergence::watch(server.clone()))),
             io.spawn.spawn("space", Box::pin(space::watch(server.clone()))),
-            io.spawn
-                .spawn("former attempts", Box::pin(crate::former::report(io.clone(), server.clone(), server.identity))),
+            io.spawn.spawn(
+                "former attempts",
+                Box::pin(crate::former::report(io.clone(), server.clone(), server.identity, self.role)),
+            ),
             io.spawn.spawn("readiness", Box::pin(ready(server.clone(), health.clone()))),
             io.spawn.spawn("samples", Box::pin(observe::sample(server.clone()))),
         ];

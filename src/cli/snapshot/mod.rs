@@ -126,7 +126,7 @@ pub struct Source {
 
 /// A file that was read to its end.
 enum Verified<R> {
-    Backup(Checked),
+    Backup(Box<Checked>),
     Etcd(etcd::Snapshot<R>),
 }
 
@@ -159,7 +159,7 @@ impl Source {
         if !bolt::is_bolt(&start) {
             let checked = check(path, Cursor::new(start).chain(plain))?;
             checked.lacks().iter().for_each(|lacks| tell!("warning: {} {lacks}", path.display()));
-            return Ok(Verified::Backup(checked));
+            return Ok(Verified::Backup(Box::new(checked)));
         }
         let mut file = open_seekable(path).context(what)?;
         if file.rewind().is_err() || start_of(&mut file)? != start {

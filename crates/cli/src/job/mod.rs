@@ -366,6 +366,13 @@ pub(crate) async fn start(connection: &Connection, client: &Client, name: &str) 
 }
 
 pub(crate) async fn await_run(client: &Client, job: &str, number: u64) -> Result<Report, Failure> {
+    let (_, reply) = find(client, job).await?;
+    if reply.is_held
+        && let Some(run) = reply.runs.iter().find(|run| run.run == number)
+    {
+        let words = format!("run {number} of job {job} waits: {}", cairn_model::rules::restore::IS_HELD);
+        return Ok(Report { document: run_json(run), row: run_row(run), words, is_success: true });
+    }
     let run = runs::wait(client, job, number).await?;
     let row = run_row(&run);
     let mut cause = String::new();

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_model::error::Fault;
-use cairn_model::limits::BACKUP_COMMANDS_MAX;
-use cairn_model::proto::v1::{BackupCause, Head, ScheduleBackup, Volume};
-use cairn_model::rules::backup::{policy_hash, repository_hash};
+use cairn_model::limits::{BACKUP_COMMANDS_MAX, UPDATE_PATIENCE};
+use cairn_model::proto::v1::{BackupCause, Head, ScheduleBackup, StopTask, TaskPhase, Volume};
+use cairn_model::rules::backup::{policy_hash, repository_hash, work};
 use cairn_model::rules::schedule::Schedule;
 use cairn_model::time::WallTime;
 use cairn_state::table::View;
-use cairn_state::volume::backups::{awaited, busy_repository, is_covered, live_task, status};
-use cairn_state::{calendar, damage, format, job, volume};
+use cairn_state::volume::backups::{awaited, busy_repository, is_covered, live_task, status, task_name};
+use cairn_state::{calendar, damage, format, job, task, volume};
 
 /// The backups to start, at most one for each repository, and the volumes whose policy has changed.
 pub(super) fn due(head: &Head, rows: &View) -> Result<Vec<ScheduleBackup>, Fault> {
@@ -72,4 +72,21 @@ pub(super) fn due(head: &Head, rows: &View) -> Result<Vec<ScheduleBackup>, Fault
     }
     due.truncate(BACKUP_COMMANDS_MAX);
     Ok(due)
+}
+
+/// Stops the restores that their worker has not taken in time. One that began much later would replace a volume by surprise.
+pub(super) fn stale_restores(head: &Head, rows: &View) -> Result<Vec<StopTask>, Fault> {
+    let mut stale = Vec::new();
+    let Some(now) = calendar::now(head).filter(|_| head.format >= format::BACKUPS) else { return Ok(stale) };
+    for volume in volume::all(rows)?.iter().filter(|volume| !volume.is_deleted) {
+        if let Some(task) = task::find_name(rows, &task_name(&volume.owner(), "restore"))?
+            && work(&task).is_some()
+            && task.phase() == TaskPhase::Pending
+            && u128::from(now.0.saturating_sub(task.submitted_at_ms)) > UPDATE_PATIENCE.as_millis()
+        {
+            stale.push(StopTask { id: task.id });
+        }
+    }
+    stale.truncate(BACKUP_COMMANDS_MAX);
+    Ok(stale)
 }

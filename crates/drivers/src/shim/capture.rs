@@ -57,6 +57,8 @@ impl Source<'_> {
         let mut frozen = Vec::new();
         let mut frozen_at = Instant::now();
         let mut pause = Duration::ZERO;
+        // An error of the copy counts only if the volume has stood still meanwhile.
+        let mut copied = Ok(());
         loop {
             let outcome = match &action {
                 Action::Precopy => copy(None).map(|()| Outcome::Done)?,
@@ -64,14 +66,14 @@ impl Source<'_> {
                 Action::Freeze(tokens) => self.freeze(tokens, &mut frozen, &mut frozen_at)?,
                 Action::Copy => {
                     let deadline = frozen_at + if frozen.is_empty() { UNLIMITED } else { limit };
-                    let copied = copy(Some(deadline));
+                    copied = copy(Some(deadline));
                     if Instant::now() >= deadline {
                         return Err(io::Error::other(format!(
                             "its changing files were not copied within the freeze limit of {limit:?}; raise that, or keep \
                              the data directory on XFS or Btrfs"
                         )));
                     }
-                    copied.map(|()| Outcome::Done)?
+                    Outcome::Done
                 }
                 Action::Thaw => {
                     let was_held = frozen.iter().all(|shim| matches!(ask(shim, &Request::Thaw), Answer::Done));
@@ -83,7 +85,7 @@ impl Source<'_> {
                     std::thread::sleep(CAPTURE_PAUSE);
                     Outcome::Done
                 }
-                Action::Finish(result) => return result.clone().map(|()| pause).map_err(io::Error::other),
+                Action::Finish(result) => return result.clone().map_err(io::Error::other).and(copied).map(|()| pause),
             };
             action = capture.next(&action, outcome);
         }

@@ -302,7 +302,9 @@ impl Runs {
             let has_more = runs.len() >= RUN_NEWS_MAX;
             self.after = after;
             runs.into_iter().try_for_each(|run| self.on_changed(&view.1, run))?;
-            if !is_stopping || view.0.format >= format::LARGE_RUNS {
+            // A restored run may repeat its steps, so the operator must be able to cancel it first.
+            let is_held = cairn_state::restore::is_held(&view.0);
+            if !is_held && (!is_stopping || view.0.format >= format::LARGE_RUNS) {
                 self.start_due(&view.1)?;
             }
             if is_stopping && self.active.is_empty() {

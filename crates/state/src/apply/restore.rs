@@ -11,7 +11,8 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::change_restore::Verb;
 use cairn_model::proto::v1::{
-    AuditRecord, ChangeRestore, ControlJob, Head, ReportReturn, RestoreHold, RestoreRecord, RestoreReply, control_job,
+    AuditRecord, ChangeRestore, ControlJob, Head, ReportReturn, RestoreHold, RestoreRecord, RestoreReply, WorkerStatus,
+    control_job,
 };
 use cairn_model::rules::format;
 use cairn_model::rules::restore::{check_change, check_return, last_token};
@@ -48,7 +49,8 @@ pub(crate) fn on_restored(
     tokens.retain(|token| !token.role.is_empty() && !credential::has_expired(token, options.now));
     let mut workers = Vec::new();
     for row in worker::all(rows)? {
-        if !task::ids_of_worker(rows, NodeId(row.id))?.is_empty() {
+        // An idle worker counts too: it may have got a database after the backup.
+        if row.status() != WorkerStatus::Offline || !task::ids_of_worker(rows, NodeId(row.id))?.is_empty() {
             workers.push(row.id);
         }
     }

@@ -4,11 +4,12 @@ use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::RELEASE_PATIENCE;
 use cairn_model::proto::v1::{FormerWork, Head, RestoreHold, RestoreRecord};
+use cairn_model::rules::restore::release_of;
 use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 
 use crate::rows::{member, worker};
-use crate::schema::{RESTORES, RETURNS};
+use crate::schema::{JOB_VERSIONS, RESTORES, RETURNS};
 
 /// Whether no task may be assigned, and no job's controller may run.
 pub fn is_held(head: &Head) -> bool {
@@ -18,6 +19,13 @@ pub fn is_held(head: &Head) -> bool {
 /// `None` if the cluster was never restored from a backup of format 9 or later.
 pub fn record(rows: &impl Read) -> Result<Option<RestoreRecord>, Fault> {
     RESTORES.get(rows, 0)
+}
+
+/// The releases of a job that the restored backup had.
+pub fn releases_in_backup(rows: &impl Read, record: &RestoreRecord, job: &str) -> Result<Vec<u64>, Fault> {
+    let mut versions = JOB_VERSIONS.under(job).values(rows)?;
+    versions.retain(|version| version.put_ms <= record.backup_ms);
+    Ok(versions.iter().filter_map(|version| version.spec.as_ref()).map(release_of).collect())
 }
 
 /// Calls `visit` for each worker that has returned, with its new id.

@@ -91,7 +91,8 @@ pub fn is_available(worker: &Worker, now: ClusterTime) -> bool {
 pub fn takes(worker: &Worker, task: &Task, now: ClusterTime) -> bool {
     let is_draining = worker.status() == WorkerStatus::Draining && since_renewal(worker, now) < WORKER_LEASE;
     // A database that stays on a draining worker still needs its backups.
-    let stays = drain::holds(worker, task) || cairn_model::rules::backup::storing(task).is_some();
+    let stays =
+        drain::holds(worker, task) || worker.drain_wanted && cairn_model::rules::backup::storing(task).is_some();
     is_available(worker, now) || is_draining && stays
 }
 

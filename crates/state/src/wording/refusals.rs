@@ -62,6 +62,9 @@ codes! {
         0 => "no worker that is online has restic; install it on one, and see: cairn worker list".into(),
         _ => format!("worker {worker} is not online, or lacks restic; name another with --worker, and see: cairn worker list"),
     };
+    InstanceOfWorker { owner: &'a str, worker: u64 } = "instance_of_worker", Reject::Conflict
+        => format!("{owner} can be restored only on worker {worker}, which must be online and have restic; to give its backup to \
+                    another worker's instance, name that instance with --as");
     NoRestoreTarget { owner: &'a str, reason: String } = "no_restore_target", Reject::Conflict
         => format!("{owner} could not run on a restored volume: {reason}");
 

@@ -131,7 +131,7 @@ impl Restore {
         if let Some(old) = &old {
             let copy = format!("{} --worker {}", old.name, old.home);
             words += &format!(
-                "\nthe volume that it had is kept\n  to go back:   cairn volume adopt {copy}\n  to delete it: cairn volume discard {copy}"
+                "\nthe volume that it had is kept, until a user with the role root decides\n  to go back:   cairn volume adopt {copy}\n  to delete it: cairn volume discard {copy}"
             );
         }
         let replaced = old.map(|old| old.name);

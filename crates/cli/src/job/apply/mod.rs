@@ -179,6 +179,9 @@ async fn deploy_all(client: &Client, items: &[Item], interruption: impl Future<O
 async fn confirm(client: &Client, name: &str) -> Result<Readiness, Failure> {
     let (job, reply) = super::find(client, name).await?;
     let has_instances = newest(&reply).service.is_some_and(|it| it.count > 0);
+    if reply.is_held {
+        return Ok(Readiness::Ready);
+    }
     if has_instances && reply.instances.iter().all(|task| health(task) != "healthy") {
         return Err(Failure::Refused(format!("has no healthy instance; see: cairn job status {name}")));
     }

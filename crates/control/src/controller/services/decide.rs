@@ -4,12 +4,13 @@
 use std::time::Duration;
 
 use cairn_model::error::Fault;
-use cairn_model::limits::{EXIT_MESSAGE_BYTES_MAX, RETIRE_PAUSE};
-use cairn_model::proto::v1::{ChangeInstances, ServiceStatus, TaskPhase};
+use cairn_model::limits::{EXIT_MESSAGE_BYTES_MAX, RETIRE_PAUSE, UPDATE_PATIENCE};
+use cairn_model::proto::v1::{ChangeInstances, ServiceStatus, Task, TaskPhase};
 use cairn_model::rules::publish::is_fit;
 use cairn_model::rules::service::rollout::{Event, Phase};
+use cairn_model::rules::service::wanted;
 use cairn_model::time::ClusterTime;
-use cairn_state::{format, publish, service, task, worker};
+use cairn_state::{format, job, publish, restore, service, task, volume, worker};
 
 use super::failure::Failure;
 use super::fit::Room;
@@ -231,8 +232,34 @@ impl<'a> Decision<'a> {
         let Some(rollout) = view.job.rollout.as_ref().filter(|rollout| !rollout.hook_succeeded) else {
             return Ok(!is_free && (view.may_roll_back || view.good.is_none()));
         };
-        self.change.begin_hook = rollout.hook == 0 && is_free && !view.job.paused && !view.wanted.is_empty();
+        self.change.begin_hook = rollout.hook == 0
+            && is_free
+            && !view.job.paused
+            && !view.wanted.is_empty()
+            && !self.awaits_restored_databases()?;
         Ok(true)
+    }
+
+    /// At the release of a restored cluster all jobs start together, and a migration would fail without its database.
+    /// So it waits a while for the services that have volumes and no migration of their own.
+    fn awaits_restored_databases(&mut self) -> Result<bool, Fault> {
+        let rows = self.view.cluster.rows;
+        let released_ms = restore::record(rows)?.map_or(0, |record| record.released_ms);
+        if released_ms == 0 || self.is_due(ClusterTime(released_ms) + UPDATE_PATIENCE) {
+            return Ok(false);
+        }
+        for other in job::all(rows)? {
+            if other.rollout.as_ref().is_some_and(|rollout| rollout.hook_succeeded)
+                && wanted(&other, &job::version(rows, &other.name, other.version)?.unwrap_or_default()) > 0
+                && !volume::of_job(rows, &other)?.is_empty()
+            {
+                let is_new = |task: &Task| task::current(task).is_some_and(|attempt| attempt.started_ms > released_ms);
+                if !service::instances(rows, &other.name)?.iter().any(|task| is_new(task) && is_fit(task)) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     fn may_begin_good(&self, place: u32, is_hook_pending: bool) -> bool {

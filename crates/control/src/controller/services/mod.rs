@@ -177,6 +177,8 @@ impl Services {
             }
             let backups = super::backups::due(head, rows)?;
             due.extend(backups.into_iter().map(|backup| command::plain(ROOT, Kind::ScheduleBackup(backup))));
+            let stale = super::backups::stale_restores(head, rows)?;
+            due.extend(stale.into_iter().map(|stop| command::plain(ROOT, Kind::StopTask(stop))));
         }
         Ok(due)
     }

@@ -49,6 +49,9 @@ pub(super) fn capture(
     machine: &BackupMachine,
     manifest: &Manifest,
 ) -> io::Result<(Layout, Duration)> {
+    if manifest.revert.is_some() {
+        return Err(io::Error::other("the VM returns to a snapshot at its next start; start it first"));
+    }
     let volume = &from.staging.volume;
     let data = from.staging.dir.join(DATA);
     let folder = data.join(FOLDER);

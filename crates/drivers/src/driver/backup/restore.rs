@@ -55,15 +55,17 @@ impl Run<'_> {
         listed.print()
     }
 
-    /// The newest backup that matches. One of the source's present volume comes first: another cluster may have an
-    /// instance of the same name, and the same repository.
+    /// The newest backup that matches.
     fn choose(&self) -> io::Result<Snapshot> {
-        let BackupWork { source, source_volume, id, until_ms, .. } = &self.work;
-        let all = self.backups()?;
+        let BackupWork { source, id, until_ms, .. } = &self.work;
+        let mut all = self.backups()?;
         if all.len() > 1 && !id.is_empty() {
             return Err(io::Error::other(format!("{} backups have an id that begins with {id}", all.len())));
         }
-        all.into_iter().max_by_key(|snapshot| snapshot.tag("volume") == source_volume).ok_or_else(|| {
+        if id.is_empty() && *until_ms == 0 {
+            self.check_newest(&all)?;
+        }
+        all.pop().ok_or_else(|| {
             let which = match (&**id, until_ms) {
                 ("", 0) => String::new(),
                 ("", _) => " that is old enough".into(),
@@ -71,6 +73,25 @@ impl Run<'_> {
             };
             io::Error::other(format!("{source} has no backup{which}; see: cairn volume backups {source}"))
         })
+    }
+
+    /// An instance may have had several volumes, in this cluster or in another. Only its operator knows which has the right
+    /// data: a restored cluster names an old volume, and a new one may be empty.
+    fn check_newest(&self, all: &[Snapshot]) -> io::Result<()> {
+        let BackupWork { source, source_volume, .. } = &self.work;
+        let Some(newest) = all.last() else { return Ok(()) };
+        let mut others = all.iter().filter(|other| other.tag("volume") != newest.tag("volume"));
+        if let Some(own) = others.clone().rfind(|other| other.tag("volume") == source_volume) {
+            return Err(io::Error::other(format!(
+                "the newest backup is {:.8}, but that of the present volume is {:.8}; choose one with --backup, and see: \
+                 cairn volume backups {source}",
+                newest.id, own.id
+            )));
+        }
+        if let Some(earlier) = others.next_back() {
+            report(format!("note: {source} had another volume before; for its data, use --backup {:.8}", earlier.id));
+        }
+        Ok(())
     }
 
     fn download(&self, snapshot: &Snapshot, bytes: u64, path: &Path) -> io::Result<File> {

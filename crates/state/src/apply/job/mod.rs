@@ -23,6 +23,7 @@ use cairn_model::proto::v1::{self, Job, JobSpec, JobVersion};
 use cairn_model::rules::damage::Subject;
 use cairn_model::rules::format;
 use cairn_model::rules::job::check_spec;
+use cairn_model::rules::service::is_alike;
 use cairn_model::rules::service::release;
 
 pub(crate) use self::control::control;
@@ -91,14 +92,17 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
     let mut job = found.unwrap_or_else(|| Job { name: spec.name.clone(), ..Job::default() });
     let was_stopped = std::mem::take(&mut job.stopped);
     job.suspended = false;
-    if job.removed && apply.has(format::ROLLOUTS) {
+    // A held cluster's versions may be older than the data, so a job must never return to them by itself.
+    let is_other_release = |before: &JobSpec| before.service.is_some() && !is_alike(before, spec);
+    let outdates_backup = rows::restore::is_held(&apply.head) && before.as_ref().is_some_and(is_other_release);
+    if outdates_backup || job.removed && apply.has(format::ROLLOUTS) {
         disown_versions(apply, &mut job)?;
     }
     if let Outcome::Changes(address) = address {
         // A rollback would need the address that the job gives up.
         disown_versions(apply, &mut job)?;
         if let Some(before) = &before {
-            allocation::leave(apply, before)?;
+            allocation::leave(apply, &job.name, before)?;
         }
         if let Some(address) = address {
             allocation::take(apply, spec, address)?;
@@ -148,6 +152,11 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
         return Ok(Err(Reject::Conflict(text)));
     };
     service::drop_obsolete_hook(apply, &job)?;
+    if outdates_backup {
+        for instance in rows::service::instances(&apply.rows, &job.name)? {
+            let _ = super::task::stop(apply, TaskId(instance.id))?;
+        }
+    }
     Ok(Ok(v1::PutJobReply { version: job.version, changed: !is_same, run }))
 }
 
@@ -209,7 +218,7 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
         runs::forget_run(apply, &job.name, &run)?;
     }
     service::forget_all(apply, &job.name)?;
-    allocation::leave(apply, &spec(&apply.rows, job)?)?;
+    allocation::leave(apply, &job.name, &spec(&apply.rows, job)?)?;
     containers::on_removed(apply, &job.name)?;
     jobs::on_removed(apply, job)?;
     if job.hook > 0 {

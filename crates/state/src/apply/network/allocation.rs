@@ -15,12 +15,13 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{Allocation, Interface, JobSpec, Network, Task};
+use cairn_model::rules::format;
 use cairn_model::rules::network::interface;
 
 use super::{dns_prefix, write};
 use crate::apply::{Apply, kv};
 use crate::rows::network::allocation::network_of;
-use crate::rows::network::{find, not_found};
+use crate::rows::network::{all, find, not_found};
 use crate::rows::{member, namespace, vm};
 use crate::wording::frozen;
 
@@ -34,13 +35,18 @@ pub(crate) fn take(apply: &mut Apply<'_>, spec: &JobSpec, address: Ipv4Addr) -> 
 }
 
 /// Takes a job that has no attempt out of its network.
-pub(crate) fn leave(apply: &mut Apply<'_>, spec: &JobSpec) -> Result<(), Fault> {
-    let Some(mut network) = find(&apply.rows, network_of(spec))? else { return Ok(()) };
-    network.allocations.retain(|it| it.job != spec.name || it.lost_on > 0);
-    for held in network.allocations.iter_mut().filter(|it| it.job == spec.name) {
+pub(crate) fn leave(apply: &mut Apply<'_>, job: &str, spec: &JobSpec) -> Result<(), Fault> {
+    let mut network = find(&apply.rows, network_of(spec))?;
+    if network.is_none() && apply.has(format::HEALING) {
+        // A damaged job may have lost the version that names its network.
+        network = all(&apply.rows)?.into_iter().find(|it| it.allocations.iter().any(|address| address.job == job));
+    }
+    let Some(mut network) = network else { return Ok(()) };
+    network.allocations.retain(|it| it.job != job || it.lost_on > 0);
+    for held in network.allocations.iter_mut().filter(|it| it.job == job) {
         held.job.clear();
     }
-    publish(apply, &network, &spec.name, None)?;
+    publish(apply, &network, job, None)?;
     write(apply, &network)
 }
 

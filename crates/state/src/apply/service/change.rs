@@ -132,6 +132,10 @@ fn silence(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
     let Some(mut task) = rows::task::find(&apply.rows, id)? else { return Ok(()) };
     let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
     let Some(instance) = task.instance.as_mut().filter(|instance| !instance.silent) else { return Ok(()) };
+    // A restore has given the place another volume, so the successor need not wait for this instance.
+    if rows::volume::find_any(&apply.rows, &instance.volume)?.is_some_and(|volume| volume.is_replaced) {
+        return task::lose(apply, id, frozen::task::lost_with_worker(apply.head.format));
+    }
     instance.silent = true;
     let title = event::worker_title(apply, NodeId(worker))?;
     event::note_instance(apply, &task, EventDetail::InstanceUnreachable { instance: name(&task), worker: title })?;

@@ -83,7 +83,8 @@ pub(crate) fn on_started(
                 (Some(before), Some(good)) => Some(release::rollback_count(job, before, good)),
                 _ => None,
             };
-            let is_preceded = spec.backup.as_ref().is_some_and(|policy| policy.precedes_updates)
+            let is_preceded = before.is_some()
+                && spec.backup.as_ref().is_some_and(|policy| policy.precedes_updates)
                 && rows::volume::of_job(&apply.rows, job)?.iter().any(|volume| volume.is_made);
             let backup_after = is_preceded.then_some(apply.head.tasks_submitted);
             Rollout {

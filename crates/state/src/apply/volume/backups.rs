@@ -11,12 +11,11 @@ use cairn_model::proto::v1::{
     RunBackupReply, ScheduleBackup, Task, TaskOptions, TaskPhase, TaskSpec, Volume,
 };
 use cairn_model::rules::backup::{self, NOT_PRUNED, policy_hash, repository_hash};
-use cairn_model::rules::service::instance_of;
 
 use super::{restore, write};
 use crate::apply::{Apply, event, save, task};
 use crate::rows::feed::Change;
-use crate::rows::volume::backups::{access, awaited, is_covered, live_task, status};
+use crate::rows::volume::backups::{access, awaited, is_covered, live_task, status, task_name};
 use crate::rows::volume::{find, of_owner};
 use crate::rows::{self, calendar, job, vm};
 use crate::wording::{EventDetail, Refusal, RefusalDetail, frozen};
@@ -125,8 +124,7 @@ fn start(
         ..BackupWork::default()
     };
     let (spec, options) = backup::process(policy, backup::run_as(job));
-    let timeout_ms = if policy.timeout_ms == 0 { BACKUP_TIMEOUT.as_millis() as u64 } else { policy.timeout_ms };
-    let spec = TaskSpec { name: task_name(&work.source, "backup"), timeout_ms, ..spec };
+    let spec = TaskSpec { name: task_name(&work.source, "backup"), timeout_ms: timeout_ms(policy), ..spec };
     let capture = Some(Capture { freeze_limit_ms: policy.freeze_limit_ms });
     let options = TaskOptions { capture, backup: Some(work), ..options };
     let id = task::create(apply, Task { spec: Some(spec), options: Some(options), ..Task::default() })?;
@@ -143,12 +141,8 @@ fn start(
     Ok(id)
 }
 
-/// The name of a task that works for an instance or a VM: `db/backup-0`, or `web/backup`.
-pub(super) fn task_name(owner: &str, verb: &str) -> String {
-    match instance_of(owner) {
-        Some((job, place)) => format!("{job}/{verb}-{place}"),
-        None => format!("{owner}/{verb}"),
-    }
+pub(super) fn timeout_ms(policy: &BackupPolicy) -> u64 {
+    if policy.timeout_ms == 0 { BACKUP_TIMEOUT.as_millis() as u64 } else { policy.timeout_ms }
 }
 
 pub(super) fn machine(spec: &JobSpec) -> Option<BackupMachine> {

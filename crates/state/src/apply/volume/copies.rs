@@ -127,15 +127,18 @@ fn may_be_last(apply: &Apply<'_>, volume: &Volume, copy: &VolumeCopy) -> Result<
 
 /// The row for a copy whose adoption replaces its owner's volume: one that was itself replaced, or an orphan that its
 /// owner waits for.
-fn replacement(apply: &Apply<'_>, copy: &VolumeCopy) -> Result<Option<Volume>, Fault> {
+fn replacement(apply: &Apply<'_>, worker: u64, copy: &VolumeCopy) -> Result<Option<Volume>, Fault> {
     let mut replaced = find_any(&apply.rows, &copy.name)?.filter(|volume| volume.is_replaced);
+    let mut guard = None;
     for volume in all(&apply.rows)?.into_iter().filter(|it| copy.name.starts_with(&owner_prefix(&it.job, None))) {
         if guards::orphans(&apply.rows, &volume)?.iter().any(|(_, orphan)| orphan == copy) {
+            guard = super::guards::of_orphan(apply, &volume.job)?;
             replaced = Some(volume);
         }
     }
     let Some(Volume { job, place, .. }) = replaced else { return Ok(None) };
-    let volume = Volume { name: copy.name.clone(), job, place, ..Volume::default() };
+    let place = place.map(|place| places::place_on(apply, &job, place, worker)).transpose()?;
+    let volume = Volume { name: copy.name.clone(), job, place, guard, ..Volume::default() };
     Ok((copy.role() != CopyRole::Partial && super::restore::can_replace(apply, &volume)?).then_some(volume))
 }
 
@@ -165,12 +168,12 @@ pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<Resu
             return conflict(frozen::volume::may_be_only_copy(home));
         }
         (_, false) => discard(apply, worker, copy)?,
-        (None, true) if let Some(mut volume) = replacement(apply, &copy)? => {
+        (None, true) if let Some(mut volume) = replacement(apply, worker, &copy)? => {
             adopt(apply, &mut volume, worker, &copy)?;
             orders::advance(apply, &mut volume)?;
             super::restore::replace(apply, volume)?;
         }
-        (None, true) if copy.is_directory => match places::for_orphan(apply, &name)? {
+        (None, true) if copy.is_directory => match places::for_orphan(apply, &name, worker)? {
             Ok(mut volume) => {
                 adopt(apply, &mut volume, worker, &copy)?;
                 settle(apply, volume)?;

@@ -7,6 +7,7 @@ use cairn_model::rules::restore::release_of;
 
 use super::write;
 use crate::apply::Apply;
+use crate::rows::restore;
 use crate::rows::volume::guards::release_of_task;
 use crate::rows::volume::{all, of_job, of_owner};
 use crate::schema::{JOB_VERSIONS, VOLUME_ROWS};
@@ -20,6 +21,15 @@ pub(super) fn of_new(apply: &Apply<'_>, is_on_all_workers: bool) -> Option<Volum
         is_on_all_workers,
         ..VolumeGuard::default()
     })
+}
+
+/// The guard of an orphan that is adopted. After a restore, a release that the backup lacks may have used it.
+pub(super) fn of_orphan(apply: &Apply<'_>, job: &str) -> Result<Option<VolumeGuard>, Fault> {
+    let Some(record) = restore::record(&apply.rows)? else { return Ok(None) };
+    Ok(Some(VolumeGuard {
+        releases: restore::releases_in_backup(&apply.rows, &record, job)?,
+        ..VolumeGuard::default()
+    }))
 }
 
 /// Guards all volumes of a backup against what has happened since. `head` is still that of the backup.

@@ -60,17 +60,31 @@ pub(super) fn unused_name(apply: &Apply<'_>, job: &str, place: Option<u32>) -> R
     Ok(format!("{prefix}{number}"))
 }
 
+/// The place that gets a copy which is adopted on `worker`. With `count = "all"`, that worker may have had another id.
+pub(super) fn place_on(apply: &Apply<'_>, job: &str, former: u32, worker: u64) -> Result<u32, Fault> {
+    if apply.has(format::HELD_RESTORES)
+        && let Some(row) = job::find(&apply.rows, job)?
+        && let Some(spec) = job::version(&apply.rows, job, row.version)?
+        && spec.service.is_some_and(|service| service.on_all_workers)
+    {
+        return Ok(u32::try_from(worker).unwrap_or(former));
+    }
+    Ok(former)
+}
+
 /// The row for a copy that belongs to nothing, if the place that it was made for has no other volume.
-pub(super) fn for_orphan(apply: &Apply<'_>, name: &str) -> Result<Result<Volume, String>, Fault> {
+pub(super) fn for_orphan(apply: &Apply<'_>, name: &str, worker: u64) -> Result<Result<Volume, String>, Fault> {
     let is_job = |job: &str| namespace::check_prefix(job).and_then(|name| job::check_name("job", name)).is_ok();
     let Some((job, place)) = owner(name).filter(|(job, _)| is_job(job)) else {
         return Ok(Err(frozen::volume::NOT_OF_SERVICE.into()));
     };
+    let place = place_on(apply, &job, place, worker)?;
+    let guard = super::guards::of_orphan(apply, &job)?;
     // Unless its job is stopped, the instance gets another volume as soon as that one is deleted.
     let stop = if apply.has(format::WORDING) { frozen::volume::stop_job_first(&job) } else { String::new() };
     Ok(match of_place(&apply.rows, &job, place)? {
         Some(other) => Err(frozen::volume::place_has_volume(&job, place, &other.name, &stop)),
-        None => Ok(Volume { name: name.into(), job, place: Some(place), ..Volume::default() }),
+        None => Ok(Volume { name: name.into(), job, place: Some(place), guard, ..Volume::default() }),
     })
 }
 

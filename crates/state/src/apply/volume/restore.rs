@@ -16,10 +16,11 @@ use cairn_model::rules::service::{instance_of, owns_volume, volume_names};
 use cairn_model::rules::{backup, namespace};
 use cairn_model::time::ClusterTime;
 
-use super::backups::{machine, task_name};
+use super::backups::{machine, timeout_ms};
 use super::{bury, places, write};
 use crate::apply::{Apply, event, save, task};
 use crate::rows::feed::Change;
+use crate::rows::volume::backups::task_name;
 use crate::rows::volume::target::{self, At};
 use crate::rows::volume::{find_any, is_full, of_owner};
 use crate::rows::{self, job, service, vm, worker};
@@ -64,7 +65,8 @@ pub(super) fn start<'a>(
     }
     let (spec, options) = backup::process(policy, run_as);
     // The task is in the source's namespace, which has the secrets.
-    let spec = TaskSpec { name: task_name(source, if is_restore { "restore" } else { "backups" }), ..spec };
+    let name = task_name(source, if is_restore { "restore" } else { "backups" });
+    let spec = TaskSpec { name, timeout_ms: timeout_ms(policy), ..spec };
     let scheduling = Some(Scheduling { worker, ..Scheduling::default() });
     // A restore that began again after an outage would replace a volume when nobody expects it any more.
     let options = TaskOptions { backup: Some(work), scheduling, no_rerun: true, ..options };
@@ -136,7 +138,7 @@ fn choose_worker<'a>(
     };
     if job.service.as_ref().is_some_and(|service| service.on_all_workers) {
         let own = volume.place.unwrap_or(0).into();
-        return if is_usable(own) { Ok(Ok(own)) } else { unusable(own) };
+        return Ok(if is_usable(own) { Ok(own) } else { Err(RefusalDetail::InstanceOfWorker { owner, worker: own }) });
     }
     if is_usable(volume.home) {
         return Ok(Ok(volume.home));

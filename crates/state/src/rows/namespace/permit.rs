@@ -135,18 +135,24 @@ impl<R: Read> Deployer<'_, R> {
 
     /// Only a policy that the caller brings is checked like a task. That of a job was checked when it was put.
     fn backup(&self, request: &cairn_model::proto::v1::RunBackup) -> Result<(), Stop> {
-        self.namespace(&request.owner)?;
+        let target = self.namespace(&request.owner)?;
         let namespace = self.namespace(backup::source(request))?;
         if let Some(policy) = &request.policy {
             let (task, options) = backup::process(policy, &request.run_as);
             self.options(&namespace, &task, &options)?;
         }
-        if request.verb() == cairn_model::proto::v1::BackupVerb::Restore
-            && volume::of_owner(self.rows, &request.owner)?.is_none()
-        {
-            store::check_volume(self.rows, namespace::of(&request.owner))??;
+        if request.verb() != cairn_model::proto::v1::BackupVerb::Restore {
+            return Ok(());
         }
-        Ok(())
+        // Files can name commands, so only a caller who could deploy a job may give it other data than its own.
+        if (request.policy.is_some() || backup::source(request) != request.owner)
+            && let Some(job) = job::find(self.rows, backup::job_of(&request.owner))?
+        {
+            for step in job::version(self.rows, &job.name, job.version)?.unwrap_or_default().steps {
+                self.options(&target, &step.task.unwrap_or_default(), &step.options.unwrap_or_default())?;
+            }
+        }
+        Ok(store::check_volume(self.rows, &target.name)??)
     }
 
     fn job(&self, spec: &JobSpec) -> Result<(), Stop> {

@@ -96,10 +96,11 @@ pub(super) fn check_job(rows: &impl Read, namespace: &str, before: Option<&Job>,
     })
 }
 
-/// Checks that a namespace may have one more volume.
+/// Checks that a namespace may have one more volume. Those that restores have replaced count, too.
 pub(super) fn check_volume(rows: &impl Read, namespace: &str) -> Verdict {
     check_share(rows, namespace, (frozen::limit::SERVICE_VOLUMES, SERVICE_VOLUMES_MAX as u64), 1, || {
-        Ok(volumes(rows, namespace)?.values().sum())
+        let replaced = volume::all(rows)?.iter().filter(|it| it.is_replaced && super::of(&it.job) == namespace).count();
+        Ok(volumes(rows, namespace)?.values().sum::<u64>() + replaced as u64)
     })
 }
 

@@ -4,7 +4,7 @@ use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::proto::v1::{BackupPolicy, BackupStatus, BackupWork, Borrowed, Job, JobSpec, RunBackup, Task, Volume};
 use cairn_model::rules::backup::{job_of, repository_hash, run_as, source};
-use cairn_model::rules::service::owns_volume;
+use cairn_model::rules::service::{instance_of, owns_volume};
 use cairn_model::table::Read;
 
 use super::{all, find, obstacle, of_job};
@@ -41,6 +41,14 @@ pub fn awaited(rows: &impl Read, job: &Job, spec: &JobSpec) -> Result<Vec<Volume
         }
     }
     Ok(awaited)
+}
+
+/// The name of a task that works for an instance or a VM: `db/backup-0`, or `web/backup`.
+pub fn task_name(owner: &str, verb: &str) -> String {
+    match instance_of(owner) {
+        Some((job, place)) => format!("{job}/{verb}-{place}"),
+        None => format!("{owner}/{verb}"),
+    }
 }
 
 /// The task that backs a volume up, unless it has ended.
