@@ -53,8 +53,8 @@ class Cluster:
     def leader(self):
         return self.name_of(cairn("cluster status")["leader"])
 
-    def database(self):
-        return self.name_of(next(it["worker"] for it in cairn("volume list") if it["state"] == "current"))
+    def database(self, volume="shop_db"):
+        return self.name_of(next(it["worker"] for it in cairn("volume list") if it["state"] == "current" and it["name"].startswith(volume)))
 
     def follow(self, runbook, host="", block=0):
         """Runs a block of a runbook, for another host than its example's."""
@@ -65,16 +65,23 @@ class Cluster:
 
 @contextlib.contextmanager
 def open_shop():
-    """Follows the guides up to the first customers. The nodes' logs outlast the lab."""
-    cluster = Cluster(start_machines())
-    try:
-        for blocks in sections("docs/guides/production.md").values():
-            sh("".join(blocks))
+    """Follows the guides up to the first customers."""
+    with production() as cluster:
         shop.deploy()
         cluster.customers = shop.Customers()
         cluster.recovers()
         yield cluster
         cluster.customers.audit()
+
+
+@contextlib.contextmanager
+def production():
+    """Follows the production guide. The nodes' logs outlast the lab."""
+    cluster = Cluster(start_machines())
+    try:
+        for blocks in sections("docs/guides/production.md").values():
+            sh("".join(blocks))
+        yield cluster
     except BaseException:
         print(*cluster.problems, *(cluster.customers.failures[-10:] if cluster.customers else []), sep="\n")
         raise

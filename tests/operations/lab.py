@@ -110,9 +110,22 @@ class Machine:
         return {"memory": numbers[0] >> 10, "files": numbers[1], "disk": numbers[2] >> 10} if len(numbers) == 3 else None
 
 
+def start_bucket():
+    """Serves S3 with SeaweedFS, and sets the variables that the production guide asks for."""
+    credentials = {"accessKey": "lab", "secretKey": "sesame"}
+    identity = {"name": "lab", "credentials": [credentials], "actions": ["Admin", "Read", "Write", "List"]}
+    (LAB / "s3.json").write_text(json.dumps({"identities": [identity]}))
+    sh("""rm -rf $BUILDS/bucket; mkdir $BUILDS/bucket
+        $BUILDS/seaweedfs/bin/weed server -dir $BUILDS/bucket -ip 192.168.78.1 -s3 -s3.config s3.json \
+            -master.volumeSizeLimitMB 1024 -volume.max 32 > $BUILDS/bucket.log 2>&1 &""")
+    until("S3 answers", lambda: sh("curl -s 192.168.78.1:8333", None))
+    os.environ.update(BUCKET="s3:http://192.168.78.1:8333/backups", AWS_ACCESS_KEY_ID="lab", AWS_SECRET_ACCESS_KEY="sesame")
+
+
 def start_machines():
     assert sh("ip route") == "", "start this with tests/operations/run, which isolates it"
     (LAB / "hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{address} {name}\n" for name, address in ADDRESSES.items()))
-    sh("""mount --bind $LAB/hosts /etc/hosts; mount -t tmpfs tmpfs /run; mkdir $LAB/backups; ip link set lo up
+    sh("""mount --bind $LAB/hosts /etc/hosts; mount -t tmpfs tmpfs /run; ip link set lo up
         ip link add switch address 02:00:00:00:00:01 up type bridge; ip address add 192.168.78.1/24 dev switch""")
+    start_bucket()
     return {name: Machine(name) for name in ADDRESSES}

@@ -4,12 +4,72 @@ import random
 
 import troubles
 from cluster import RUNBOOKS, open_shop
-from lab import SERVERS, say, sh
+from lab import LAB, SERVERS, WORKERS, cairn, say, sh, until
+from shop import as_alice
+
+NOTES = """name = "notes"
+run = "always"
+volumes = ["data"]
+command = ["sh", "-c", "echo started >> $VOLUME_DATA/starts; exec sleep infinity"]
+"""
 
 
-def restore(cluster):
+def restore(cluster, decide=lambda: None):
     cluster.follow("Restore a backup")
+    until("the workers have returned", lambda: cairn("restore status")["returned_workers"] == len(WORKERS))
+    cluster.follow("Restore a backup", block=1)
+    decide()
     sh("cairn deployment key | cairn secret set shop:identity")
+    cluster.follow("Restore a backup", block=2)
+    cluster.customers.arrive()
+
+
+def undecided():
+    return {(it["kind"], it["subject"]) for it in cairn("restore status")["findings"] if it["needs_decision"]}
+
+
+def old_backup(cluster, rng):
+    """Deploys, upgrades, moves and finishes work between the backup and its restore."""
+    cluster.customers.leave()
+    sh("cairn task submit --name mail -- sh -c 'until [ -e /tmp/send ]; do sleep 1; done; echo sent >> /tmp/sent'")
+    sh("cairn snapshot save last.backup --with-blobs")
+    sh("for host in w1 w2 w3; do ssh $host touch /tmp/send; done")
+    (LAB / "notes.toml").write_text(NOTES)
+    sh("cairn job run notes.toml")
+    as_alice("sed -i s/max_connections=50/max_connections=60/ db.toml; sed -i 's/^release = 1/release = 7/' orders.toml; cairn apply . -n shop")
+    troubles.moved_database(cluster, rng)
+
+    def decide():
+        expected = {("job_unknown", "notes"), ("job_changed", "shop:db"), ("volume_newer", "shop:db/0"), ("would_repeat", "mail"),
+                    ("job_changed", "shop:orders")}
+        assert undecided() == expected, undecided()
+        sh("cairn restore release", (1,))
+        as_alice("cairn apply . -n shop")
+        volume = next(it for it in cairn("volume list") if it["name"].startswith("notes"))
+        sh("cairn task stop mail; cairn job run notes.toml")
+        assert undecided() == {("volume_orphaned", "notes/0")}, undecided()
+        sh(f"cairn volume adopt {volume['name']} --worker {volume['worker']}")
+
+    restore(cluster, decide)
+    cluster.recovers()
+    assert sh("cairn task exec notes/0 -- sh -c 'cat $VOLUME_DATA/starts'") == "started\n" * 2
+    assert sh("for host in w1 w2 w3; do ssh $host cat /tmp/sent || true; done") == "sent\n"
+    sh("cairn job stop notes --remove; until cairn volume delete notes/0; do sleep 1; done")
+
+
+def all_machines_lost(cluster, rng):
+    # Both backups must have the last order, so the test does not wait for the hour.
+    cluster.customers.leave()
+    as_alice("cairn volume backup shop:db/0")
+    listing = "env $(cat secrets/restic.env) restic --repository-file secrets/repository list snapshots --no-lock"
+    before = set(sh(listing).split())
+    sh("""echo 'backup_every = "5s"' | ssh s1 'cat >> /etc/cairn/cairn.toml; systemctl restart cairn'""")
+    until("a server has stored its backup", lambda: set(sh(listing).split()) - before)
+    for machine in cluster.machines.values():
+        machine.replace()
+    sh("for host in s1 s2 s3; do ./install-server $host; done")
+    cluster.follow("Download a backup")
+    cluster.follow("All machines are lost")
     cluster.customers.arrive()
 
 
@@ -39,7 +99,7 @@ def salvage(cluster, rng):
 if __name__ == "__main__":
     with open_shop() as cluster:
         rng = random.Random(0)
-        for trouble in [*troubles.MAINTENANCE, lost_quorum, salvage]:
+        for trouble in [old_backup, all_machines_lost, lost_quorum, salvage, *troubles.MAINTENANCE]:
             troubles.endure(cluster, trouble, rng)
         blocks = {(name, at) for name, blocks in RUNBOOKS.items() for at in range(len(blocks))}
         assert cluster.followed == blocks, f"never followed: {blocks - cluster.followed}"

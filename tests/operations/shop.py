@@ -21,7 +21,10 @@ def as_alice(script, statuses=(0,)):
 
 def deploy():
     sh(f"""mkdir -p shop/build; cp -r $BUILDS/{{packages,shop}} shop/build; cp {REPOSITORY}/examples/shop/*.* shop
-        sed -Ei "s#^(postgres|python|nginx) = .*#\\1 = 'oci:$BUILDS/oci:all'#" shop/*.toml""")
+        sed -Ei "s#^(postgres|python|nginx) = .*#\\1 = 'oci:$BUILDS/oci:all'#" shop/*.toml
+        sed -i "s#^bucket = .*#bucket = '$BUCKET'#" shop/db.toml""")
+    # A scheduled backup that met an accident would stay a problem for an hour. postgres.py tests the schedule.
+    sh(r"""sed -i '/^run = "0 /d' shop/db.toml""")
     sh(*README["Permissions"])
     assert "{tea}" in as_alice(*README["Deploy"])
 
