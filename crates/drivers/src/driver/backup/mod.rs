@@ -4,7 +4,7 @@
 //! user and with the job's variables, which can name commands. The two exchange a [tar archive](crate::storage::tree::archive)
 //! through a pipe, so restic needs no access to the volume, and the archive keeps the files' owners.
 //!
-//! A snapshot has one file, [`ARCHIVE`]. Its host is the instance or the VM, and its tags are [`TAG`], `volume=NAME`,
+//! A snapshot has one file, `volume.tar`. Its host is the instance or the VM, and its tags are `cairn-volume`, `volume=NAME`,
 //! `cause=CAUSE` and `bytes=SIZE`. That is a stored format.
 //!
 //! Standard output has one [`Listed`] for each backup that was stored, listed or restored. Progress goes to standard error.
