@@ -38,7 +38,7 @@ use crate::storage::volumes::{DISK, create_parent, read_manifest, store_manifest
 
 /// The variable that gives the child the descriptor of the QMP socket.
 const QMP_SOCKET: &str = "CAIRN_ORDERS";
-/// The same for the second monitor, which serves captures.
+/// The variable with the descriptor of a second QMP socket, which serves captures.
 const MIRROR_SOCKET: &str = "CAIRN_CAPTURES";
 /// The variables with the descriptors on which frames go to the firewall, and come back.
 const FIREWALL_SOCKETS: [&str; 2] = ["CAIRN_FROM_GUEST", "CAIRN_TO_NETWORK"];
