@@ -55,7 +55,8 @@ const VERBS: &[Verb] = {
 pub(crate) struct VolumeBackups;
 
 fn is_active(run: &Run) -> bool {
-    run.cluster.plan.runs_services(&run.cluster.world.rng) && run.rng("has backups of volumes").chance(400)
+    let plan = &run.cluster.plan;
+    plan.runs_services(&run.cluster.world.rng) && (plan.has_backups || run.rng("has backups of volumes").chance(400))
 }
 
 #[async_trait(?Send)]

@@ -614,6 +614,14 @@ const AIMS: &[(&str, Aim)] = &[
         plan.faults.push((at, Fault::Kill { node, down: Duration::from_secs(45) }));
         plan.faults.push((at + Duration::from_secs(1), Fault::Remove { node, returns: false, cut: None }));
     }),
+    ("backups-and-restores", |rng, plan| {
+        run_elsewhere(plan);
+        (plan.has_backups, plan.workers, plan.submitters, plan.tasks, plan.clients) = (true, 2, 1, 2, 1);
+        for _ in 0..4 {
+            let (node, down) = (plan.nodes + rng.range(0, 2) as Place, millis(rng, 50, 6_000));
+            add(rng, plan, 40_000, Fault::Kill { node, down });
+        }
+    }),
     ("services-whose-workers-fail", |rng, plan| {
         run_elsewhere(plan);
         (plan.has_services, plan.workers, plan.submitters, plan.tasks) = (true, 2, 1, 2);

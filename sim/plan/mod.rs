@@ -147,6 +147,9 @@ pub struct Plan {
     /// Whether hosts store blobs, and services bring artifacts, images and WebAssembly.
     #[serde(default)]
     pub has_packages: bool,
+    /// Whether volumes are backed up and a cluster is restored. Some other runs do either by chance.
+    #[serde(default)]
+    pub has_backups: bool,
     /// Whether workers have private networks, in which clients run VMs.
     #[serde(default)]
     pub has_networks: bool,
@@ -366,6 +369,7 @@ impl Plan {
             has_executor: false,
             has_objects: false,
             has_packages: false,
+            has_backups: false,
             has_networks: false,
             lease_reads: false,
             retention: Retention::default(),
@@ -462,6 +466,7 @@ impl Plan {
             has_executor: false,
             has_objects: false,
             has_packages: false,
+            has_backups: false,
             has_networks: false,
             lease_reads: rng.stream("plan/lease reads").chance(400),
             retention: Retention {
@@ -517,7 +522,8 @@ impl Plan {
 
     /// Whether the load of services is active. `rng` is that of the seed.
     pub(crate) fn runs_services(&self, rng: &Rng) -> bool {
-        self.submitters > 0 && (self.has_services || self.has_packages || rng.stream("services").chance(200))
+        let is_planned = self.has_services || self.has_packages || self.has_backups;
+        self.submitters > 0 && (is_planned || rng.stream("services").chance(200))
     }
 }
 
@@ -601,6 +607,9 @@ impl fmt::Display for Plan {
         }
         if self.has_networks {
             writeln!(f, "workers have private networks")?;
+        }
+        if self.has_backups {
+            writeln!(f, "volumes are backed up, and a cluster is restored")?;
         }
         if self.has_packages {
             writeln!(f, "services bring packages")?;
