@@ -139,6 +139,13 @@ fn a_volume_is_backed_up_while_it_changes_and_restored_after_its_worker_has_died
     site.says(0, "volume list", "replaced");
     site.cairn(0, &format!("volume adopt {} --worker 2", restored["replaced"]));
     until("the old volume is in use", || site.read("note") == "later\n");
+
+    // With backups of two volumes, the newest may be of the wrong one.
+    let [first, second] = [0, 1].map(|at| listed[at]["id"].as_str().unwrap());
+    site.cairn(0, &format!("volume restore db/0 --backup {first}"));
+    site.cairn(0, "volume backup db/0");
+    site.cairn(0, &format!("volume restore db/0 --backup {second}"));
+    site.says(1, "volume restore db/0", "choose one with --backup");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Downloads a backup, and makes it a new volume on this worker. The job's user controls the repository, so the archive
 //! is not trusted.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
@@ -18,6 +19,9 @@ use crate::storage::volumes::{ARRIVED, DATA, publish, sync_tree};
 
 /// The free space is checked, and the space of what was unpacked is returned, after so many bytes.
 const STEP_BYTES: u64 = 16 * FILE_PIECE_BYTES as u64;
+
+/// How many volumes a message names.
+const CHOICES_MAX: usize = 5;
 
 impl Run<'_> {
     pub(super) fn restore(&self) -> io::Result<()> {
@@ -62,7 +66,7 @@ impl Run<'_> {
         if all.len() > 1 && !id.is_empty() {
             return Err(io::Error::other(format!("{} backups have an id that begins with {id}", all.len())));
         }
-        if id.is_empty() && *until_ms == 0 {
+        if id.is_empty() {
             self.check_newest(&all)?;
         }
         all.pop().ok_or_else(|| {
@@ -78,19 +82,19 @@ impl Run<'_> {
     /// An instance may have had several volumes, in this cluster or in another. Only its operator knows which has the right
     /// data: a restored cluster names an old volume, and a new one may be empty.
     fn check_newest(&self, all: &[Snapshot]) -> io::Result<()> {
-        let BackupWork { source, source_volume, .. } = &self.work;
-        let Some(newest) = all.last() else { return Ok(()) };
-        let mut others = all.iter().filter(|other| other.tag("volume") != newest.tag("volume"));
-        if let Some(own) = others.clone().rfind(|other| other.tag("volume") == source_volume) {
+        let BackupWork { source, source_volume, until_ms, .. } = &self.work;
+        let mut volumes = BTreeSet::new();
+        let last_of_each = Vec::from_iter(all.iter().rev().filter(|it| volumes.insert(it.tag("volume"))));
+        let [newest, _, ..] = last_of_each[..] else { return Ok(()) };
+        let describe = |it: &&Snapshot| format!("{:.8} ({})", it.id, mebibytes(Listed::of(it).bytes));
+        let choices = Vec::from_iter(last_of_each.iter().take(CHOICES_MAX).map(describe)).join(", ");
+        let text = format!("{source} has had several volumes, whose last backups are {choices}");
+        if *until_ms == 0 && newest.tag("volume") != source_volume {
             return Err(io::Error::other(format!(
-                "the newest backup is {:.8}, but that of the present volume is {:.8}; choose one with --backup, and see: \
-                 cairn volume backups {source}",
-                newest.id, own.id
+                "{text}; choose one with --backup, and see: cairn volume backups {source}"
             )));
         }
-        if let Some(earlier) = others.next_back() {
-            report(format!("note: {source} had another volume before; for its data, use --backup {:.8}", earlier.id));
-        }
+        report(format!("note: {text}; this restores the first, and --backup chooses another"));
         Ok(())
     }
 
