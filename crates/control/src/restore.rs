@@ -140,7 +140,9 @@ impl Review<'_> {
 
     fn compare_instance(&mut self, name: &str, attempt: &FormerAttempt) -> Result<(), Fault> {
         let row = job::find(self.rows, name)?;
-        let Some(row) = row.filter(|row| !row.stopped || attempt.token <= self.record.last_token) else {
+        // The operator may have deployed it under the hold, and then stopped it on purpose.
+        let is_known = |row: &cairn_model::proto::v1::Job| !row.stopped || row.updated_ms >= self.record.restored_ms;
+        let Some(row) = row.filter(|row| is_known(row) || attempt.token <= self.record.last_token) else {
             let text = "it was started after the backup, and will not run after the release; deploy its file";
             self.note("job_unknown", name, text.into()).needs_decision = attempt.is_running;
             return Ok(());
@@ -196,6 +198,7 @@ impl Review<'_> {
     fn check_new_instances(&mut self, job: &str, spec: &JobSpec) -> Result<(), Fault> {
         let Some(service) = &spec.service else { return Ok(()) };
         let prefix = owner_prefix(job, None);
+        let mut orphaned = Vec::new();
         for (name, worker) in self.unknown_volumes.clone() {
             let place = name.strip_prefix(&prefix).and_then(|rest| rest.rsplit_once('-')?.0.parse::<u32>().ok());
             let owner = match place {
@@ -208,23 +211,27 @@ impl Review<'_> {
                 let text =
                     format!("it would wait for its volume; first: cairn volume adopt {name:.200} --worker {worker}");
                 self.decide("volume_orphaned", &owner, text);
+                orphaned.push(owner);
             }
         }
 
-        // The data of a worker that has not returned may be in the job's backups.
-        if spec.backup.is_none() || self.record.workers.iter().all(|id| self.returned.contains(id)) {
-            return Ok(());
-        }
-        let mut starts_empty = service.on_all_workers;
+        let is_worker_missing = !self.record.workers.iter().all(|id| self.returned.contains(id));
+        let mut starts_empty = false;
         for place in (0..service.count).filter(|place| owns_volume(spec, *place) && !volume_names(spec).is_empty()) {
-            starts_empty |= volume::of_owner(self.rows, &format!("{job}/{place}"))?.is_none_or(|it| !it.is_made);
+            let owner = format!("{job}/{place}");
+            starts_empty |=
+                !orphaned.contains(&owner) && volume::of_owner(self.rows, &owner)?.is_none_or(|it| !it.is_made);
         }
-        if starts_empty {
-            let text = format!(
-                "a new instance starts empty, and may have backups; to restore those before it starts: cairn job stop {job}"
-            );
-            self.decide("volume_empty", job, text);
-        }
+        let subject = if starts_empty {
+            "an instance"
+        } else if service.on_all_workers && is_worker_missing && spec.backup.is_some() {
+            "the instance on a worker that replaces a missing one"
+        } else {
+            return Ok(());
+        };
+        // Its data may be in the job's backups, also if it was on a worker that the cluster's backup does not know.
+        let text = format!("{subject} starts on a new, empty volume; to restore a backup first: cairn job stop {job}");
+        self.note("volume_empty", job, text).needs_decision = spec.backup.is_some();
         Ok(())
     }
 
