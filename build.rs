@@ -25,7 +25,7 @@ const STORED_AS_JSON: [&str; 13] = [
 ];
 
 /// Messages and oneofs that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
-const HASHED: [&str; 26] = [
+const HASHED: [&str; 28] = [
     "Attempt",
     "AttemptProgress",
     "AttemptProgress.end",
@@ -49,6 +49,8 @@ const HASHED: [&str; 26] = [
     "RunOrigin",
     "RunRecord",
     "RunRecord.kind",
+    "Service",
+    "ServiceStatus",
     "SignalInvocation",
     "WatchRequest",
     "Worker",

@@ -11,6 +11,7 @@ import * as logs from "./logs.js";
 import { networks } from "./networks.js";
 import { objects } from "./objects.js";
 import { alarms, front, problemCount } from "./overview.js";
+import { routes } from "./routes.js";
 import { tasks } from "./tasks.js";
 import { tuples } from "./tuples.js";
 import { vms } from "./vms.js";
@@ -32,6 +33,7 @@ const SECTIONS = [
   { name: "tasks", label: "Tasks", page: tasks },
   { name: "machines", label: "VMs", page: vms },
   { name: "volumes", label: "Volumes", page: volumes },
+  { name: "routes", label: "Routes", page: routes },
   { name: "networks", label: "Networks", page: networks },
   { name: "workflows", label: "Workflows", page: workflows },
   { name: "objects", label: "Objects", page: objects },

@@ -86,6 +86,15 @@ interface WorkerReading extends Reading {
   memory_total_bytes?: string;
   attempts?: (Reading & { token: string })[];
 }
+interface RouteStatus {
+  claim: { host: string; job: string; is_plain?: boolean; certificate?: string };
+  url: string;
+  healthy?: number;
+  wanted?: number;
+  expires_ms?: string;
+  problem?: string;
+}
+
 interface Network {
   spec: { name: string; range: string; namespace?: string; reserved?: string[]; dns?: string[] };
   allocations?: { address: number; job?: string; worker?: string; lost_on?: string }[];
@@ -323,6 +332,7 @@ interface Answers {
     volumes?: Volume[];
     copies?: { worker: string; copy: { name: string; generation?: string; role?: string } }[];
   };
+  list_routes: { routes?: RouteStatus[]; proxies?: number };
   list_networks: { networks?: Network[] };
   list_deployments: { deployments?: ListedDeployment[]; has_more?: boolean };
   list_tuple_spaces: { spaces?: { name: string; count: string; bytes?: string }[] };

@@ -127,6 +127,10 @@ tests:
       - { series: 'cairn_problem{job="backup_stale",instance="n1",kind="backup_stale",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="restore_held",instance="n1",kind="restore_held",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="volume_backup",instance="n1",kind="volume_backup",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="path_broken",instance="n1",kind="path_broken",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="port_moved",instance="n1",kind="port_moved",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="route_unserved",instance="n1",kind="route_unserved",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="route_certificate",instance="n1",kind="route_certificate",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="worker_offline",instance="n1",kind="worker_offline",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="job_failed",instance="n1",kind="job_failed",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="service_degraded",instance="n1",kind="service_degraded",name="x"}', values: 1x30 }
@@ -237,6 +241,26 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: volume_backup, name: x }
             exp_annotations: { summary: "A backup of x has failed or is overdue." }
+      - alertname: CairnPathBroken
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: path_broken, name: x }
+            exp_annotations: { summary: "A network path of worker x does not work." }
+      - alertname: CairnPortMoved
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: port_moved, name: x }
+            exp_annotations: { summary: "A fixed port of x has left its worker." }
+      - alertname: CairnRouteUnserved
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: route_unserved, name: x }
+            exp_annotations: { summary: "No proxy serves the routes of x." }
+      - alertname: CairnRouteCertificate
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: route_certificate, name: x }
+            exp_annotations: { summary: "A certificate of x is missing, or is not renewed." }
       - alertname: CairnWorkerOffline
         eval_time: 20m
         exp_alerts:

@@ -90,6 +90,26 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "A backup of {{ $labels.name }} has failed or is overdue." }
+      - alert: CairnPathBroken
+        expr: max by (job, name) (cairn_problem{kind="path_broken"})
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "A network path of worker {{ $labels.name }} does not work." }
+      - alert: CairnPortMoved
+        expr: max by (job, name) (cairn_problem{kind="port_moved"})
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "A fixed port of {{ $labels.name }} has left its worker." }
+      - alert: CairnRouteUnserved
+        expr: max by (job, name) (cairn_problem{kind="route_unserved"})
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "No proxy serves the routes of {{ $labels.name }}." }
+      - alert: CairnRouteCertificate
+        expr: max by (job, name) (cairn_problem{kind="route_certificate"})
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "A certificate of {{ $labels.name }} is missing, or is not renewed." }
       - alert: CairnWorkerOffline
         expr: max by (job, name) (cairn_problem{kind="worker_offline"})
         for: 2m

@@ -102,7 +102,12 @@ impl Cluster {
         let hosts: BTreeMap<HostId, Arc<Host>> =
             members.iter().map(|member| (member.host.id, member.host.clone())).collect();
         let tap = watch.clone();
-        world.network.set_wiretap(Some(Arc::new(move |from, _, frame| tap.on_frame(&hosts[&from], frame))));
+        world.network.set_wiretap(Some(Arc::new(move |from, _, frame| {
+            // Some loads have small clusters of their own.
+            if let Some(host) = hosts.get(&from) {
+                tap.on_frame(host, frame);
+            }
+        })));
         let moving = plan.faults.iter().filter_map(|(_, fault)| match fault {
             Fault::Move { node, .. } | Fault::LateMove { node, .. } => Some(*node),
             _ => None,

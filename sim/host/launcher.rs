@@ -69,6 +69,8 @@ pub struct SimLauncher {
     volumes: Arc<SimVolumes>,
     pub(crate) blobs: Option<Arc<SimBlobs>>,
     pub(super) overlay: Option<Arc<SimOverlay>>,
+    /// Only the hosts of sites probe their paths.
+    pub(crate) paths: std::sync::OnceLock<Arc<super::paths::SimPaths>>,
     /// While the node is slow, decides which launches stall.
     slow: Mutex<Option<RngStream>>,
     ledger: Arc<Ledger>,
@@ -93,6 +95,7 @@ impl SimLauncher {
             volumes,
             blobs: None,
             overlay: None,
+            paths: Default::default(),
             slow,
             ledger,
             trace,
@@ -107,6 +110,13 @@ impl SimLauncher {
     /// Gives the host private networks whose failures `rng` draws, or none.
     pub(super) fn with_overlay(self, rng: Option<RngStream>) -> Self {
         Self { overlay: rng.map(|rng| Arc::new(SimOverlay::new(rng))), ..self }
+    }
+
+    /// The text of a running attempt's replaceable file.
+    pub(crate) fn live_file(&self, name: &str) -> Option<String> {
+        let attempts = self.attempts.lock().unwrap();
+        let mut files = attempts.values().filter(|it| it.exit.is_none()).flat_map(|it| &it.files.replaceable);
+        files.find(|(other, _)| other == name).map(|(_, text)| text.clone())
     }
 
     /// Makes the host advertise `of` quarters of its resources.
@@ -323,6 +333,10 @@ impl Launcher for SimLauncher {
 
     fn overlay(&self) -> Option<Arc<dyn Overlay>> {
         Some(self.overlay.clone()?)
+    }
+
+    fn paths(&self) -> Option<Arc<dyn cairn_model::io::paths::Paths>> {
+        Some(self.paths.get()?.clone())
     }
 
     fn give_order(&self, token: Token, order: &VolumeOrder) -> io::Result<Option<OrderResult>> {

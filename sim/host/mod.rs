@@ -2,12 +2,14 @@
 //! their network.
 pub use cairn_simdisk as disk;
 
+pub(crate) mod authority;
 pub(crate) mod backup;
 pub(crate) mod blobs;
 pub mod clock;
 pub mod launcher;
 pub mod network;
 pub(crate) mod overlay;
+pub(crate) mod paths;
 pub(crate) mod sealing;
 pub(crate) mod shim;
 pub mod spawn;

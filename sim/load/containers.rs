@@ -102,7 +102,13 @@ async fn put(
     service.count = count;
     service.update.get_or_insert_default().min_healthy_ms = Some(rng.range(0, 5_000));
     options.health.iter_mut().for_each(|check| check.retries = rng.range(0, 5) as u32);
-    let ports = vec![PortMapping { name: "http".into(), container: 80, is_udp: false, address: String::new() }];
+    let ports = vec![PortMapping {
+        name: "http".into(),
+        container: 80,
+        is_udp: false,
+        address: String::new(),
+        ..PortMapping::default()
+    }];
     options.network = Some(ContainerNetwork { aliases: vec![format!("v{label}")], ports, ..Default::default() });
     match name {
         FRONT => options.ports[0].number = PORT.into(),

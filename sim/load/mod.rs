@@ -23,6 +23,7 @@ pub mod protocol;
 pub mod readers;
 mod restores;
 pub mod services;
+mod sites;
 pub mod stock;
 pub mod tasks;
 mod team;
@@ -107,6 +108,7 @@ impl Loads {
             Arc::<user_leases::UserLeases>::default(),
             Arc::new(operator::Operator),
             Arc::new(restores::Restores),
+            Arc::new(sites::Sites),
         ])
     }
 

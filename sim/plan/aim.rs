@@ -614,6 +614,7 @@ const AIMS: &[(&str, Aim)] = &[
         plan.faults.push((at, Fault::Kill { node, down: Duration::from_secs(45) }));
         plan.faults.push((at + Duration::from_secs(1), Fault::Remove { node, returns: false, cut: None }));
     }),
+    ("sites-and-certificates", |_, plan| (plan.has_sites, plan.clients) = (true, 1)),
     ("backups-and-restores", |rng, plan| {
         run_elsewhere(plan);
         (plan.has_backups, plan.workers, plan.submitters, plan.tasks, plan.clients) = (true, 2, 1, 2, 1);

@@ -150,6 +150,9 @@ pub struct Plan {
     /// Whether volumes are backed up and a cluster is restored. Some other runs do either by chance.
     #[serde(default)]
     pub has_backups: bool,
+    /// Whether sites get routes and certificates. Some other runs do that by chance.
+    #[serde(default)]
+    pub has_sites: bool,
     /// Whether workers have private networks, in which clients run VMs.
     #[serde(default)]
     pub has_networks: bool,
@@ -370,6 +373,7 @@ impl Plan {
             has_objects: false,
             has_packages: false,
             has_backups: false,
+            has_sites: false,
             has_networks: false,
             lease_reads: false,
             retention: Retention::default(),
@@ -467,6 +471,7 @@ impl Plan {
             has_objects: false,
             has_packages: false,
             has_backups: false,
+            has_sites: false,
             has_networks: false,
             lease_reads: rng.stream("plan/lease reads").chance(400),
             retention: Retention {
@@ -607,6 +612,9 @@ impl fmt::Display for Plan {
         }
         if self.has_networks {
             writeln!(f, "workers have private networks")?;
+        }
+        if self.has_sites {
+            writeln!(f, "sites get certificates")?;
         }
         if self.has_backups {
             writeln!(f, "volumes are backed up, and a cluster is restored")?;

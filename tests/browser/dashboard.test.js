@@ -54,6 +54,16 @@ test("keys come in pages, with their past, as text", async () => {
   await picture("keys");
 });
 
+test("routes are listed with their jobs", async () => {
+  const route = 'route = { hosts = ["shop.example.org"] }';
+  cluster.runJob("site", 'run = "always"', "count = 0", 'command = ["true"]', 'ports = ["http"]', route);
+  await open("Routes");
+  await see("https://shop.example.org", "td");
+  await see("not issued yet", "td");
+  await picture("routes");
+  await cluster.cairn("job", "delete", "site");
+});
+
 test("tuples and networks are listed", async () => {
   for (const size of [1, 2])
     await cluster.cairn("tuple", "write", "work", JSON.stringify(["resize", MARKUP, size * 640, null]));

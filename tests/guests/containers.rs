@@ -35,7 +35,7 @@ impl Lab {
     }
 
     /// Runs a service that serves its files on port 80. With `/tmp/cgi-bin/get?URL` it fetches another's.
-    fn serve(&self, name: &str, lines: &str) {
+    pub fn serve(&self, name: &str, lines: &str) {
         let script = r#"cd /tmp; hostname > name; mkdir cgi-bin
             printf '#!/bin/sh\necho; wget -qO- "$QUERY_STRING"' > cgi-bin/get; chmod +x cgi-bin/get; exec httpd -f"#;
         let file = format!(

@@ -7,6 +7,7 @@ mod compose;
 mod containers;
 mod lab;
 mod networks;
+mod ports;
 #[path = "../process/running.rs"]
 #[allow(dead_code)] // shared with the other tests of processes
 mod running;

@@ -38,6 +38,7 @@ mod privilege;
 mod problems;
 mod recovery;
 mod restores;
+mod routes;
 mod running;
 mod scheduling;
 mod secrets;

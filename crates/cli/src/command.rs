@@ -291,6 +291,26 @@ pub enum ClientCommand {
         #[command(subcommand)]
         command: secret::SecretCommand,
     },
+    /// List the sites that services have, and grant domains to namespaces
+    #[command(after_help = "Examples:\n  cairn route list\n  cairn route grant shop.example.org shop\n  \
+        cairn route retry shop.example.org\n\nA service gets a route with: route = { hosts = [\"shop.example.org\"] }")]
+    Route {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: crate::route::RouteCommand,
+    },
+    /// Serve the routes over HTTP and HTTPS, with Traefik on each worker
+    #[command(
+        after_help = "Examples:\n  cairn proxy enable --email ops@example.org\n  cairn proxy enable --constraint edge=yes\n  \
+        cairn job logs cairn-proxy:traefik"
+    )]
+    Proxy {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: crate::route::proxy::ProxyCommand,
+    },
     /// Review and release a cluster that was restored from a backup
     #[command(
         after_help = "Example, after cairn snapshot restore --hold:\n  cairn restore status\n  cairn apply jobs\n  cairn restore release"
@@ -392,6 +412,8 @@ impl ClientCommand {
                 Self::Alarm { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Auth { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Namespace { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Route { connection, command } => command.run(&connection).await,
+                Self::Proxy { connection, command } => command.run(&connection).await,
                 Self::Secret { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Restore { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Token { connection, command } => command.run(&connection).await.map(|()| 0),

@@ -36,6 +36,7 @@ pub mod log;
 pub mod output;
 mod package;
 pub mod parse;
+mod route;
 pub mod shim;
 mod store;
 pub mod task;

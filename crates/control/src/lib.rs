@@ -8,7 +8,9 @@
 #[macro_use(sometimes)]
 extern crate cairn_model;
 
+pub mod certificates;
 pub mod controller;
 pub mod problems;
 pub mod restore;
+pub mod routes;
 pub mod scheduler;

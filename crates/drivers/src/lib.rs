@@ -6,7 +6,8 @@
 //! | `attempt` | the files in an attempt's directory, through which node and shim communicate |
 //! | `shim` | the process that runs an attempt's supervisor |
 //! | `driver` | how a program starts: as a process, a container, WebAssembly or a VM |
-//! | `overlay` | bridges, tunnels and firewall rules of private networks |
+//! | `overlay` | bridges, tunnels and firewall rules of private networks; forwarded ports and the probes of paths |
+//! | `acme` | the client of a certificate authority |
 //! | `storage` | the data directory, blobs, volumes and archives |
 //! | `source` | downloads and image registries |
 //!
@@ -16,10 +17,12 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // this crate calls the operating system
 
+pub mod acme;
 mod attempt;
 pub mod driver;
 mod launcher;
 mod overlay;
+mod relay;
 pub mod render;
 pub mod shim;
 pub mod source;

@@ -115,6 +115,7 @@ pub(crate) fn register(it: &Source<'_, '_>) -> RegisterWorker {
         is_disk_short: it.one_in(12),
         volume_room_bytes: it.pick(&[None, Some(0), Some(1 << 40), Some(1 << 40)]),
         clock_ahead_ms: it.rarely(12, || i64::MIN),
+        path_faults: it.rarely(8, || vec![PathFault { kind: it.below(9) as i32, peer: it.below(4), ..default() }]),
         lacks_sealing_key: it.one_in(20),
     }
 }
@@ -214,6 +215,7 @@ fn service(it: &Source<'_, '_>) -> JobSpec {
         count: it.pick(&[1, 1, 2, 0]),
         update: (!it.one_in(4)).then(update),
         publish: it.rarely(3, || vec!["dns".into()]),
+        routes: it.rarely(4, || vec![Route { hosts: vec![host(it)], path: it.text(&["", "/api"]), ..default() }]),
         ..default()
     };
     let mut options = TaskOptions { ports: vec![Port { name: "http".into(), number: 0 }], ..options(it) };
@@ -242,6 +244,28 @@ fn vm(it: &Source<'_, '_>) -> JobSpec {
         Some(Guest { cpu: 1, memory_bytes: 64 << 20, image: file(), network: it.text(&["", "net"]), ..default() });
     let step = JobStep { task: Some(spec(it)), options: Some(TaskOptions { guest, ..default() }), ..default() };
     JobSpec { service: Some(Service { count: 1, ..default() }), steps: vec![step], ..default() }
+}
+
+fn host(it: &Source<'_, '_>) -> String {
+    it.text(&["a.test", "b.a.test", "a.localhost"])
+}
+
+pub(crate) fn change_routes(it: &Source<'_, '_>) -> ChangeRoutes {
+    use change_routes::Change;
+    let grant = DomainGrant { domain: host(it), namespace: it.text(&["default", "team"]) };
+    ChangeRoutes {
+        change: Some(it.pick(&[Change::Grant(grant.clone()), Change::Revoke(grant), Change::Retry(host(it))])),
+    }
+}
+
+pub(crate) fn put_order(it: &Source<'_, '_>) -> PutOrder {
+    let account = Some(AcmeAccount { revision: it.below(2), ..default() });
+    PutOrder {
+        account,
+        order: Some(CertificateOrder { host: host(it), ..default() }),
+        forgets: it.one_in(3),
+        ..default()
+    }
 }
 
 pub(crate) fn stop_job(it: &Source<'_, '_>) -> StopJob {

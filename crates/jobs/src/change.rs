@@ -6,7 +6,7 @@ use cairn_model::proto::v1::{File, GetJobReply, Job, JobSpec, PlanJobReply, RunP
 use cairn_model::rules::service::release::{Target, revert_target};
 use cairn_model::rules::service::rollout::is_open;
 use cairn_model::rules::service::{hook_command, is_alike};
-use cairn_model::rules::vm;
+use cairn_model::rules::{route, vm};
 
 use crate::status::newest;
 
@@ -97,6 +97,7 @@ pub fn harms(spec: &JobSpec, reply: &GetJobReply) -> Vec<String> {
     if before.backup.is_some() && spec.backup.is_none() {
         warnings.push(format!("{name} has backups, and this ends them; those in its repository stay"));
     }
+    warnings.extend(harms_to_addresses(&before, spec));
     let loss = match () {
         () if before.service.is_some() => Some("all its instances are stopped"),
         () => (!before.schedule.is_empty()).then_some("its schedule ends"),
@@ -117,6 +118,25 @@ pub fn harms(spec: &JobSpec, reply: &GetJobReply) -> Vec<String> {
             "timeout ends every instance after {:?}, healthy or not, and so all at once{instead}",
             Duration::from_millis(millis)
         ));
+    }
+    warnings
+}
+
+/// The warnings about changes after which clients would not find a service.
+fn harms_to_addresses(before: &JobSpec, spec: &JobSpec) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let kept = Vec::from_iter(route::claims(spec).iter().map(|claim| claim.name()));
+    let lost = Vec::from_iter(route::claims(before).iter().map(|claim| claim.name()).filter(|it| !kept.contains(it)));
+    if !lost.is_empty() {
+        warnings.push(format!("{} serves {}, and this ends that", spec.name, lost.join(", ")));
+    }
+    if let Some(rule) = spec.service.as_ref().and_then(|service| route::rule::parse(&service.rule).ok()) {
+        let names = rule.hosts.iter().filter(|host| host.parse::<std::net::IpAddr>().is_err());
+        warnings.extend(names.filter_map(|host| Some(route::check_domain("rule", host).err()?.to_string())));
+        warnings.extend(
+            rule.of_version_2
+                .map(|it| format!("rule: only Traefik 2 takes {it} in this form; Traefik 3 drops the route")),
+        );
     }
     warnings
 }

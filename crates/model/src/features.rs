@@ -10,3 +10,5 @@ pub const LIMITS: &str = "limits";
 pub const TASK_USER: &str = "task-user";
 /// The auto-detected feature of workers that can back up and restore volumes.
 pub const RESTIC: &str = "restic";
+/// The auto-detected feature of workers on which Traefik is installed.
+pub const TRAEFIK: &str = "traefik";

@@ -88,6 +88,7 @@ tables! {
     BlobReservations = "blob reservations",
     Secrets = "secrets",
     Restore = "restore",
+    Routes = "routes",
 }
 
 impl Table {

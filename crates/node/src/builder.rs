@@ -10,6 +10,7 @@ use cairn_model::executor::CommandExecutor;
 use cairn_model::history::History;
 use cairn_model::ids::Address;
 use cairn_model::io::SealingKeys;
+use cairn_model::io::issuer::Issuer;
 use cairn_model::io::{Channel, Io};
 use cairn_model::limits;
 use cairn_raft::core::Flow;
@@ -72,6 +73,7 @@ pub struct NodeBuilder {
     pub(crate) newest_format: u32,
     pub(crate) entry_reads: u64,
     pub(crate) scrub_pause: Duration,
+    pub(crate) issuer: Option<Arc<dyn Issuer>>,
     pub(crate) sealing_keys: Option<Arc<dyn SealingKeys>>,
     pub(crate) answer_budget: u64,
     pub(crate) threads: usize,
@@ -120,6 +122,7 @@ impl NodeBuilder {
             newest_format: format::NEWEST,
             entry_reads: limits::READ_BYTES_MAX,
             scrub_pause: crate::scrub::PAUSE,
+            issuer: None,
             sealing_keys: None,
             answer_budget: limits::ANSWER_BUDGET_BYTES,
             threads: 1,
@@ -292,6 +295,13 @@ impl NodeBuilder {
     /// Sets the keys with which a server seals and opens secrets. All servers need the same. Default: none.
     pub fn sealing_keys(mut self, keys: Arc<dyn SealingKeys>) -> Self {
         self.sealing_keys = Some(keys);
+        self
+    }
+
+    /// Lets this member order the certificates of routes, and read users' own. Default: it does neither.
+    #[doc(hidden)]
+    pub fn issuer(mut self, issuer: Arc<dyn Issuer>) -> Self {
+        self.issuer = Some(issuer);
         self
     }
 

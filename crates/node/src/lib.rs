@@ -15,6 +15,7 @@
 #[macro_use(sometimes)]
 extern crate cairn_model;
 
+mod acme;
 pub mod api;
 pub mod backups;
 mod builder;

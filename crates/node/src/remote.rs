@@ -26,7 +26,7 @@ use cairn_model::limits::{
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::work_client::WorkClient;
 use cairn_model::proto::v1::{
-    LookEnd, NetworkPeers, RenewWorker, Task, VolumeWork, WatchRequest, WhoAmIReply, reply, watch_reply,
+    LookEnd, NetworkPeers, RenewWorker, Task, VolumeWork, WatchRequest, WhoAmIReply, WorkerPaths, reply, watch_reply,
 };
 use cairn_model::time::Monotonic;
 use cairn_raft::log::Identity;
@@ -72,6 +72,7 @@ struct Known {
     look: Option<Look>,
     volumes: Option<VolumeWork>,
     peers: NetworkPeers,
+    paths: WorkerPaths,
     /// The server that sent `look`.
     server: Option<Address>,
     /// The worker's address as recorded in the cluster.
@@ -112,6 +113,7 @@ impl Remote {
             look: None,
             volumes: None,
             peers: NetworkPeers::default(),
+            paths: WorkerPaths::default(),
             server: None,
             address: None,
             client: client(&io, &servers, &seeds),
@@ -391,6 +393,7 @@ impl Remote {
             return odd("has unreadable volumes");
         };
         let Ok(peers) = NetworkPeers::decode(end.peers.clone()) else { return odd("has unreadable peers") };
+        let Ok(paths) = WorkerPaths::decode(end.paths.clone()) else { return odd("has unreadable paths") };
         let look = Look {
             index: Index(end.applied_index),
             epoch: Some(end.epoch).filter(|epoch| *epoch > 0),
@@ -413,6 +416,7 @@ impl Remote {
             }
             known.volumes = volumes;
             known.peers = peers;
+            known.paths = paths;
             known.answered = known.answered.max(end.answered);
             known.takes_renewals = end.takes_renewals;
             known.renewed = end.renewed;
@@ -479,6 +483,10 @@ impl Desired for Remote {
 
     fn peers(&self) -> Result<NetworkPeers, Fault> {
         Ok(self.lock().peers.clone())
+    }
+
+    fn paths(&self) -> Result<WorkerPaths, Fault> {
+        Ok(self.lock().paths.clone())
     }
 
     fn changed(&self, seen: Index) -> BoxFuture<'_, Index> {

@@ -143,6 +143,9 @@ impl NodeBuilder {
         if let Some(keys) = self.sealing_keys {
             server.set_sealing_keys(keys);
         }
+        if let Some(issuer) = &self.issuer {
+            server.set_issuer(issuer.clone());
+        }
         for key in server.reader.shared_view().iter().flat_map(|view| server.keyring().lacking(&view.0)) {
             tracing::warn!("secrets need the sealing key for {key}, which this server lacks");
         }
@@ -175,6 +178,11 @@ impl NodeBuilder {
             io.spawn.spawn("samples", Box::pin(observe::sample(server.clone()))),
         ];
         tasks.extend(sending);
+        if let Some(issuer) = self.issuer {
+            tasks.push(controllers::spawn(&server, "certificates", move |server| {
+                crate::acme::run(server, issuer.clone())
+            }));
+        }
         if !executors.is_empty() {
             tasks.push(controllers::spawn(&server, "executors", controllers::enable_executors));
         }

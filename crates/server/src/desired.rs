@@ -41,6 +41,12 @@ impl Desired for Server {
         network::peers(&self.reader.view()?.1, self.identity.id)
     }
 
+    fn paths(&self) -> Result<v1::WorkerPaths, Fault> {
+        let (head, rows) = &*self.reader.shared_view()?;
+        let address = member::find(rows, self.identity.id)?.map(|member| member.address).unwrap_or_default();
+        Ok(v1::WorkerPaths { address, forwards: self.forwards_of(head, rows, self.identity.id)? })
+    }
+
     fn changed(&self, seen: Index) -> BoxFuture<'_, Index> {
         Box::pin(self.raft.wait(move |status| (status.applied > seen).then_some(status.applied)))
     }
@@ -105,6 +111,10 @@ impl Desired for OwnWorker {
         Desired::peers(&*self.server)
     }
 
+    fn paths(&self) -> Result<v1::WorkerPaths, Fault> {
+        self.server.paths()
+    }
+
     fn changed(&self, seen: Index) -> BoxFuture<'_, Index> {
         Box::pin(async move {
             changed(&self.server, &self.changes, self.is_volatile.load(Ordering::Relaxed).then_some(seen)).await;
@@ -157,7 +167,13 @@ pub fn supply(head: &v1::Head, rows: &View, keyring: &Keyring, task: &mut v1::Ta
         secret::supply(&Store::of(head, rows), &open, task)?;
         credential::supply(head, rows, task)?;
     }
-    template::supply(&Store::of(head, rows), &open, task)
+    template::supply(&Store::of(head, rows), &open, task)?;
+    if task.options.as_ref().is_some_and(|options| options.proxy.is_some())
+        && let Some(inputs) = &mut task.inputs
+    {
+        keyring.proxy_inputs.add_to(inputs, head, rows, keyring)?;
+    }
+    Ok(())
 }
 
 /// Reads a worker's desired state from a view, without opening secrets.

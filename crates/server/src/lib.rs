@@ -56,6 +56,7 @@ mod propose;
 pub mod query;
 pub mod read;
 mod records;
+mod routes;
 pub mod secrets;
 mod space;
 mod startup;
@@ -137,6 +138,9 @@ pub struct Server {
     pub bounds: Bounds,
     startup: Startup,
     timekeeper: Mutex<Timekeeper>,
+    issuer: OnceLock<Arc<dyn cairn_model::io::issuer::Issuer>>,
+    forwards: Mutex<routes::Forwards>,
+    proxy_inputs: Arc<routes::ProxyInputs>,
     sealing_keys: OnceLock<Arc<dyn cairn_model::io::SealingKeys>>,
     channels: Mutex<BTreeMap<Address, Channel>>,
     forwarder: Forwarder,
@@ -234,6 +238,9 @@ impl Server {
             recorded: Mutex::default(),
             hashers,
             timekeeper: Mutex::default(),
+            issuer: OnceLock::new(),
+            forwards: Mutex::default(),
+            proxy_inputs: Arc::default(),
             sealing_keys: OnceLock::new(),
         });
         server.keep_calendar();

@@ -29,7 +29,7 @@ impl<L: Listing> Query for Within<L> {
 }
 
 /// Checks that the caller may list a namespace, or any if `named` is empty, and returns which ones the list shows.
-fn visibility(named: &str, rows: &View, rights: Rights<'_>) -> Result<impl Fn(&str) -> bool, NoAnswer> {
+pub(crate) fn visibility(named: &str, rows: &View, rights: Rights<'_>) -> Result<impl Fn(&str) -> bool, NoAnswer> {
     let only = Some(named).filter(|name| !name.is_empty());
     rights.in_namespace(only, Permission::View)?;
     check_exists(named, rows)?;

@@ -20,7 +20,7 @@ use cairn_model::time::{ClusterTime, Monotonic};
 use cairn_state::kv::Store;
 use cairn_state::namespace::permit::Deployer;
 use cairn_state::table::View;
-use cairn_state::{command, job, lease, namespace, network, restore, task, worker, workflow};
+use cairn_state::{command, job, lease, namespace, network, restore, route, task, worker, workflow};
 use futures_util::future::BoxFuture;
 use tonic::Status;
 
@@ -125,6 +125,10 @@ impl Server {
                     told(self.read(options, caller, Tokens(self.raft.cluster_time())).await?, Answer::ListTokens)
                 }
                 Kind::ListSecrets(list) => told(self.read(options, caller, list).await?, Answer::ListSecrets),
+                Kind::ListRoutes(_) => told(
+                    self.read(options, caller, crate::routes::RouteList(query.namespace)).await?,
+                    Answer::ListRoutes,
+                ),
                 Kind::CompareSecret(asked) => {
                     told(self.read(options, caller, Comparison(self.keyring(), asked)).await?, Answer::CompareSecret)
                 }
@@ -363,7 +367,11 @@ impl Query for v1::GetJob {
 
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::GetJobReply, NoAnswer> {
         rights.in_namespace(Some(namespace::of(&self.name)), Permission::View)?;
-        Ok(v1::GetJobReply { is_held: restore::is_held(head), ..job::get(rows, &self.name)? })
+        let mut reply = v1::GetJobReply { is_held: restore::is_held(head), ..job::get(rows, &self.name)? };
+        if !reply.is_held {
+            cairn_control::routes::add_reachability(head, rows, &mut reply)?;
+        }
+        Ok(reply)
     }
 }
 
@@ -386,6 +394,7 @@ impl Query for v1::PlanJob {
         job::check_put(&put)?;
         let deployer = Deployer { rows, auth: rows.auth(), rights, head };
         let permitted = deployer.check(&v1::command::Kind::PutJob(put))?.and(job::check_change(head, rows, &spec)?);
+        let permitted = permitted.and(route::check_plan(head, rows, &spec, rights.all().is_ok())?);
         let mut reply = match permitted.and(network::allocation::check_put(rows, &spec)?.map(drop)) {
             Err(reject) => v1::PlanJobReply { refusal: reject.to_string(), ..Default::default() },
             // The workers register only at the release.
@@ -393,6 +402,9 @@ impl Query for v1::PlanJob {
             Ok(()) if spec.service.is_some() => controller::plan(head, rows, &spec)?,
             Ok(()) => v1::PlanJobReply { tasks: scheduler::plan_steps(head, rows, &spec)?, ..Default::default() },
         };
+        if reply.refusal.is_empty() {
+            reply.warnings = route::rule_warnings(head, rows, &spec)?;
+        }
         reply.tasks.iter_mut().flat_map(|task| &mut task.choice).for_each(|choice| hide_victims(choice, rights));
         Ok(reply)
     }

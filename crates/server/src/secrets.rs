@@ -24,7 +24,11 @@ use crate::{Server, internal};
 
 /// A server's sealing keys. By default it has none.
 #[derive(Clone, Default)]
-pub struct Keyring(Option<Arc<dyn SealingKeys>>);
+pub struct Keyring {
+    keys: Option<Arc<dyn SealingKeys>>,
+    /// It holds the certificates that these keys have opened.
+    pub(crate) proxy_inputs: Arc<crate::routes::ProxyInputs>,
+}
 
 fn label(name: &str) -> String {
     let (namespace, name) = namespace::split(name);
@@ -34,12 +38,12 @@ fn label(name: &str) -> String {
 impl Keyring {
     /// The public halves of the keys, with the newest last.
     pub fn public_keys(&self) -> Vec<String> {
-        self.0.as_ref().map(|keys| keys.public_keys()).unwrap_or_default()
+        self.keys.as_ref().map(|keys| keys.public_keys()).unwrap_or_default()
     }
 
     /// Why the keys could not be read the last time, or an empty text.
     pub fn error(&self) -> String {
-        self.0.as_ref().and_then(|keys| keys.error()).unwrap_or_default()
+        self.keys.as_ref().and_then(|keys| keys.error()).unwrap_or_default()
     }
 
     /// The keys that this state's secrets need, and that are not here.
@@ -48,17 +52,18 @@ impl Keyring {
     }
 
     fn seal(&self, name: &str, value: &[u8], among: &[String]) -> Option<v1::SealedValue> {
-        self.0.as_ref()?.seal(&[label(name).as_bytes(), value].concat(), among)
+        self.keys.as_ref()?.seal(&[label(name).as_bytes(), value].concat(), among)
     }
 
-    pub(crate) fn open(&self, rows: &View, name: &str) -> Result<Opened, Fault> {
+    /// Opens a secret, whose name includes its namespace.
+    pub fn open(&self, rows: &View, name: &str) -> Result<Opened, Fault> {
         Ok(secret::sealed(rows, name)?.map_or(Opened::Absent, |sealed| self.open_value(name, &sealed)))
     }
 
     fn open_value(&self, name: &str, sealed: &v1::SealedValue) -> Opened {
         let label = label(name);
         let key = &sealed.sealing_key;
-        match self.0.as_ref().and_then(|keys| keys.open(sealed)) {
+        match self.keys.as_ref().and_then(|keys| keys.open(sealed)) {
             Some(plain) if plain.starts_with(label.as_bytes()) => Opened::Value(plain.slice(label.len()..)),
             _ if self.public_keys().contains(key) => {
                 Opened::Failed(format!("the secret {name} is damaged; set it again"))
@@ -76,12 +81,12 @@ impl Server {
 
     /// This member's sealing keys.
     pub fn keyring(&self) -> Keyring {
-        Keyring(self.sealing_keys.get().cloned())
+        Keyring { keys: self.sealing_keys.get().cloned(), proxy_inputs: self.proxy_inputs.clone() }
     }
 
     /// Replaces a command's value by the sealed one. Without a key, apply refuses the command once it has checked the
     /// caller's permission.
-    pub(crate) fn seal(&self, change: &mut ChangeSecret) -> Result<(), Status> {
+    pub fn seal(&self, change: &mut ChangeSecret) -> Result<(), Status> {
         let value = std::mem::take(&mut change.value);
         let name = &change.name;
         check_qualified(name)
@@ -89,6 +94,7 @@ impl Server {
             .map_err(|reject| Status::invalid_argument(reject.to_string()))?;
         let keyring = self.keyring();
         let (head, rows) = &*self.reader.shared_view().map_err(internal)?;
+        change.certificate = self.issuer.get().and_then(|issuer| issuer.inspect(&value));
         change.server = self.identity.id.0;
         change.sealed = match change.verb() {
             Verb::Set => keyring.seal(name, &value, &head.sealing_keys),
@@ -191,7 +197,7 @@ mod tests {
 
     #[test]
     fn a_value_opens_only_under_its_own_namespace_and_name() {
-        let keyring = Keyring(Some(Arc::new(Transparent)));
+        let keyring = Keyring { keys: Some(Arc::new(Transparent)), ..Keyring::default() };
         let sealed = keyring.seal("team:db", b"\n\xff", &[]).unwrap();
         assert!(matches!(keyring.open_value("team:db", &sealed), Opened::Value(value) if value == b"\n\xff"[..]));
         for other in ["db", "other:db", "team:d", "team:db2"] {

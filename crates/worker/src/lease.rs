@@ -35,7 +35,7 @@ pub(crate) async fn keep(shared: Arc<Shared>) {
         match shared.renew(number).await {
             Ok(()) => {
                 soon = soon.saturating_sub(1);
-                clock.sleep_until(next).await;
+                let _ = clock.deadline(next, shared.probes.changed.notified()).await;
             }
             Err(Refusal::Rejected(Reject::WorkerOffline(_))) if shared.lease().take().is_some() => {
                 sometimes!("a worker registered again after its lease had ended");
@@ -169,6 +169,7 @@ impl Shared {
             is_disk_short,
             volume_room_bytes,
             clock_ahead_ms: self.desired.clock_ahead_ms(),
+            path_faults: self.probes.faults(),
             lacks_sealing_key: self.desired.lacks_sealing_key(),
         }
     }

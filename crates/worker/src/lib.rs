@@ -32,6 +32,7 @@ mod networks;
 mod offer;
 pub mod offload;
 mod outputs;
+mod paths;
 pub mod resolve;
 mod retention;
 mod rounds;
@@ -39,6 +40,7 @@ pub mod shipper;
 pub mod supervisor;
 pub mod template;
 mod trace;
+pub mod traefik;
 pub mod transfer;
 mod volumes;
 
@@ -145,6 +147,12 @@ pub trait Desired: Send + Sync + 'static {
         Ok(NetworkPeers::default())
     }
 
+    /// This worker's address, and the ports that it is to forward.
+    #[doc(hidden)]
+    fn paths(&self) -> Result<cairn_model::proto::v1::WorkerPaths, Fault> {
+        Ok(Default::default())
+    }
+
     /// Waits until there may be a newer view than the one at `seen`, and returns its index. Call it with a timeout.
     fn changed(&self, seen: Index) -> BoxFuture<'_, Index>;
 
@@ -226,6 +234,8 @@ struct Shared {
     volumes: Option<VolumeStore>,
     overlay: Option<Offload<dyn Overlay>>,
     networks: Networks,
+    paths: Option<Offload<dyn cairn_model::io::paths::Paths>>,
+    probes: paths::Probes,
     tracer: Option<Arc<Tracer>>,
 }
 
@@ -234,7 +244,7 @@ pub struct Worker {
     shared: Arc<Shared>,
     lease: TaskHandle,
     _rounds: [TaskHandle; 2],
-    networks: Option<TaskHandle>,
+    networks: [Option<TaskHandle>; 2],
 }
 
 impl Worker {
@@ -265,6 +275,7 @@ impl Worker {
         let files = BlobStore::open(&io);
         let volumes = transfer::open_store(&io);
         let overlay = io.launcher.as_ref().and_then(|it| Some(Offload::start(&*io.spawn, "networks", it.overlay()?)));
+        let paths = io.launcher.as_ref().and_then(|it| Some(Offload::start(&*io.spawn, "paths", it.paths()?)));
         let shared = Shared {
             io,
             id,
@@ -286,6 +297,8 @@ impl Worker {
             volumes,
             overlay,
             networks: Networks::default(),
+            paths,
+            probes: paths::Probes::default(),
             tracer,
         };
         let shared = Arc::new(shared);
@@ -294,7 +307,8 @@ impl Worker {
         let rounds = spawn.spawn("worker rounds", Box::pin(rounds::run(shared.clone())));
         let volumes = spawn.spawn("worker volumes", Box::pin(volumes::keep(shared.clone())));
         let keep = |overlay| spawn.spawn("worker networks", Box::pin(networks::keep(shared.clone(), overlay)));
-        let networks = shared.overlay.clone().map(keep);
+        let probe = |paths| spawn.spawn("worker paths", Box::pin(paths::keep(shared.clone(), paths)));
+        let networks = [shared.overlay.clone().map(keep), shared.paths.clone().map(probe)];
         Self { shared, lease, _rounds: [rounds, volumes], networks }
     }
 

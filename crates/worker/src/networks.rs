@@ -208,6 +208,9 @@ pub(crate) async fn keep(shared: Arc<Shared>, overlay: Offload<dyn Overlay>) {
 
 /// Removes everything of a stopping worker that leaves no guest behind.
 pub(crate) async fn clean_up(shared: &Shared, is_removed: bool) {
+    if let Some(paths) = shared.paths.as_ref().filter(|_| is_removed || shared.config.ends_services) {
+        let _ = paths.ask(|paths| Ok(paths.forward(&[]))).await;
+    }
     let has_no_guests = |tasks: &[Task]| tasks.iter().all(|task| network::interface(task).is_none());
     let is_empty = is_removed || matches!(shared.desired.look(), Ok(Some(look)) if has_no_guests(&look.tasks));
     if let Some(overlay) = shared.overlay.as_ref().filter(|_| is_empty)

@@ -109,6 +109,7 @@ impl Shared {
         let Some(look) = self.desired.look()? else { return Ok(Round::default()) };
         let (deadline, epoch, tasks) = (self.deadline(&look), look.epoch.unwrap_or_default(), look.tasks);
         self.networks.follow(&tasks, &*self.desired);
+        self.probes.follow(&tasks);
         let wanted = tasks.iter().filter_map(|task| {
             let mut launch = Launch { host: self.config.host.clone(), ..launch(task)? };
             crate::launch::add_identity(&mut launch, task);

@@ -17,6 +17,7 @@ use prost::Message as _;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::mask::Masks;
+use crate::traefik;
 
 /// Instructions that one template may execute. Rendering shares a thread with the extension of deadlines.
 const FUEL: u64 = 500_000;
@@ -106,6 +107,10 @@ pub(crate) fn render(
         let files =
             if template.on_change() == OnChange::Restart { &mut rendered.fixed } else { &mut rendered.replaceable };
         files.push((template.name.clone(), text));
+    }
+    if request.options.proxy.is_some() {
+        let table = cairn_model::proto::v1::RoutingTable::decode(inputs.routes)?;
+        rendered.replaceable.push((traefik::FILE.into(), traefik::configuration(&table, &inputs.certificates, env)));
     }
     rendered.signalled_hash = signalled.digest();
     rendered.fixed_hash = fixed.digest();

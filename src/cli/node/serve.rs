@@ -148,6 +148,7 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
         .connection_threads(options.threads)
         .program(program)
         .sealing_keys(sealing_keys)
+        .issuer(std::sync::Arc::new(cairn_drivers::acme::Acme))
         .origin(options.origin)
         .election_timeout(options.election_timeout)
         .log_kept(options.retention)

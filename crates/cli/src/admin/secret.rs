@@ -189,7 +189,7 @@ fn list(secrets: &[SecretRow], output: Output) {
 }
 
 /// The servers that answer.
-async fn servers(client: &Client) -> Result<Vec<StatusReply>, Failure> {
+pub(crate) async fn servers(client: &Client) -> Result<Vec<StatusReply>, Failure> {
     let reports = client.overview(false).await?.reports;
     Ok(reports.into_iter().flat_map(|report| report.status).filter(|status| status.role != "worker").collect())
 }

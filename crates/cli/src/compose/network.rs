@@ -11,6 +11,9 @@ use super::fields::{Fields, text_of};
 
 const ONE_NETWORK: &str = "all containers of a namespace share one network, and reach each other";
 
+const HOST_NETWORK: &str = "the service reaches ports on 127.0.0.1 only of services on the same worker, and under a task user \
+    or in a namespace it cannot bind ports below 1024. A proxy needs only `ports`, or see docs/reference/routes.md";
+
 /// Takes the project's networks.
 pub(super) fn take_networks(top: &mut Fields<'_>) {
     let networks = top.tables("networks");
@@ -35,6 +38,7 @@ pub(super) fn take(name: &str, service: &mut Fields<'_>) -> (Value, Value) {
     let mode = |it: &str| ["host", "bridge", "default", ""].contains(&it).then_some(it == "host");
     if service.parsed("network_mode", "host or bridge", mode) == Some(true) {
         service.ignore("ports networks hostname container_name extra_hosts", "the service has its worker's network");
+        service.warn("network_mode", HOST_NETWORK);
         return Default::default();
     }
     let hostname = service.text("hostname");
@@ -78,12 +82,16 @@ fn take_ports(service: &mut Fields<'_>) -> Vec<Value> {
         let protocol = port.parsed("protocol", "tcp or udp", protocol).unwrap_or("tcp");
         let address = match port.parsed("host_ip", "an IP address", |it| it.trim_matches(['[', ']']).parse().ok()) {
             Some(IpAddr::V6(_)) => {
-                port.warn("host_ip", "this port is not published, because containers have no IPv6");
+                port.warn(
+                    "host_ip",
+                    "this entry is left out; to open a port on IPv6, give its IPv4 entry x-cairn-ipv6: true",
+                );
                 port.take_all();
                 continue;
             }
             address => address.filter(|it| !it.is_unspecified()),
         };
+        let [ipv6, everywhere] = ["x-cairn-ipv6", "x-cairn-everywhere"].map(|key| port.flag(key));
         let mut published = port.parsed("published", &expected, range);
         let Some(targets) = port.parsed("target", &expected, range) else { continue };
         match (published.as_ref().map_or(targets.len(), ExactSizeIterator::len), targets.len()) {
@@ -101,7 +109,7 @@ fn take_ports(service: &mut Fields<'_>) -> Vec<Value> {
             if ports.iter().any(|other| other.get(&name).is_some()) {
                 name += &format!("-{}", ports.len());
             }
-            ports.push(json!({ name: number, "container": target, "protocol": Some(protocol).filter(|it| *it != "tcp"), "address": address }));
+            ports.push(json!({ name: number, "container": target, "protocol": Some(protocol).filter(|it| *it != "tcp"), "address": address, "ipv6": ipv6, "everywhere": everywhere }));
         }
     }
     if ports.len() > PORTS_MAX {

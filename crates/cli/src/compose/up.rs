@@ -54,7 +54,18 @@ pub(super) async fn up(
         if local.draft.keeps_count {
             keep_count(&mut spec, &stored);
         }
-        if let Some(why) = job::plan::objection(client, &spec, &stored).await? {
+        // A renamed service gets its routes once the old job is removed.
+        let mut planned = spec.clone();
+        if let Some(service) = planned.service.as_mut().filter(|it| removes_orphans && !it.routes.is_empty()) {
+            let claims = client.list_routes().await?.routes.into_iter().flat_map(|route| route.claim);
+            for freed in claims.filter(|claim| orphans.iter().any(|name| client.qualified(name) == claim.job)) {
+                for route in service.routes.iter_mut().filter(|route| route.path == freed.path) {
+                    route.hosts.retain(|host| *host != freed.host);
+                }
+            }
+            service.routes.retain(|route| !route.hosts.is_empty());
+        }
+        if let Some(why) = job::plan::objection(client, &planned, &stored).await? {
             return Err(Failure::Refused(format!("service {}: {why}; nothing is changed", service.name)));
         }
         specs.push(spec);
@@ -62,6 +73,9 @@ pub(super) async fn up(
         upload::send(client, &sources).await?;
     }
 
+    if let Some(why) = crate::route::conflict(specs.iter()) {
+        return Err(Failure::Refused(format!("{why}; nothing is changed")));
+    }
     secrets.store(client).await?;
     if removes_orphans {
         cluster.remove(&orphans).await?;

@@ -491,7 +491,9 @@ async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
     let (job, reply) = find(&client, name).await?;
     let spec = newest(&reply);
     if spec.service.is_some() {
-        return service::status(connection, &client, &job, &spec, reply).await;
+        service::status(connection, &client, &job, &spec, reply.clone()).await?;
+        crate::route::describe(&reply, "");
+        return Ok(());
     }
     if connection.output == Output::Json {
         output::json(&summary_json(&job, &spec, reply.runs.last()));

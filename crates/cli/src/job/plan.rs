@@ -73,6 +73,11 @@ pub(crate) async fn warn(client: &Client, spec: &JobSpec, reply: &GetJobReply) -
             Ok(Some(_)) | Err(_) => {}
         }
     }
+    if spec.service.as_ref().is_some_and(|service| !service.rule.is_empty())
+        && let Ok(Some(plan)) = placement(client, spec).await
+    {
+        plan.warnings.iter().for_each(|text| tell!("warning: {}", crate::output::one_line(text)));
+    }
     crate::admin::volume::backups::warn(client, spec).await?;
     if let Some(label) = spec.service.as_ref().map(|service| &service.spread).filter(|label| !label.is_empty()) {
         let workers = client.list_workers().await?;

@@ -55,6 +55,9 @@ pub(super) async fn follow(
             .iter()
             .for_each(|event| tell!("{prefix}{}: {}", label(&event.kind), crate::output::one_line(&event.text)));
         if let Some(Outcome { result, why, is_success }) = outcome(&job, &reply, (version, goal), before) {
+            if is_success {
+                crate::route::confirm(client, name, reply, &prefix).await;
+            }
             let changed = goal == Goal::Update;
             let document =
                 json!({ "name": name, "version": version, "changed": changed, "result": result, "why": why });

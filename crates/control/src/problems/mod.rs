@@ -7,6 +7,7 @@ mod backups;
 mod damage;
 mod jobs;
 mod namespaces;
+mod routes;
 mod runs;
 mod workers;
 
@@ -50,6 +51,8 @@ impl Findings {
             });
             let text = "The cluster is held after a restore, and starts nothing. See: cairn restore status".to_owned();
             findings.problems.push(Problem::new(Kind::RestoreHeld, Subject::Member, "cluster", text));
+        } else {
+            routes::examine(head, rows, &mut findings)?;
         }
         Ok(findings)
     }

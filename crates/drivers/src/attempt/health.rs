@@ -60,7 +60,10 @@ impl Check {
                 (interface.ip().to_string(), inner.or(health.port.parse().ok()))
             }
             (Some(interface), Some(guest)) => (interface.ip().to_string(), port.and_then(|(name, _)| guest.port(name))),
-            (None, _) => (launch.host.clone(), port.map(|(_, number)| *number)),
+            (None, _) => {
+                let only = options.proxy.as_ref().map(|proxy| &proxy.address).filter(|address| !address.is_empty());
+                (only.unwrap_or(&launch.host).clone(), port.map(|(_, number)| *number))
+            }
         };
         Some(Self {
             host,

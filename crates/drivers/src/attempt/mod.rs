@@ -120,6 +120,8 @@ pub(crate) struct LaunchFile {
     /// Its shim answers [`capture`]'s requests.
     #[serde(default)]
     pub(crate) serves_captures: bool,
+    #[serde(default)]
+    pub(crate) proxy: Option<crate::shim::proxy::Sockets>,
 }
 
 /// A directory beside the volumes for a capture or a download. The shim locks it, and the node removes it afterwards.

@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use cairn_model::features::TRAEFIK;
 use cairn_model::io::LaunchRequest;
 use cairn_model::proto::v1::TaskOptions;
 
@@ -20,7 +21,7 @@ impl Driver for Process {
     }
 
     fn features(&self, _: &Machine) -> Vec<&'static str> {
-        Vec::new()
+        Vec::from_iter(super::find_program(TRAEFIK).map(|_| TRAEFIK))
     }
 
     fn accepts(&self, _: &TaskOptions) -> bool {

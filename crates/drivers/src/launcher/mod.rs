@@ -308,6 +308,7 @@ impl Shims {
             program,
             is_sandboxed: driver.is_sandboxed(),
             staging: self.staging(request),
+            proxy: crate::shim::proxy::Sockets::of(request),
             serves_captures: !launch.volume.is_empty() && options.capture.is_none(),
         };
         if launch.limits.is_some() && file.bounds.is_none() {
@@ -486,6 +487,10 @@ impl Launcher for Shims {
     }
 
     fn overlay(&self) -> Option<Arc<dyn Overlay>> {
+        Some(self.bridges.clone())
+    }
+
+    fn paths(&self) -> Option<Arc<dyn cairn_model::io::paths::Paths>> {
         Some(self.bridges.clone())
     }
 

@@ -106,6 +106,9 @@ fn packets(segments: &[Segment<'_>], nodes: &BTreeSet<SocketAddrV4>) -> String {
         let tunnel = format!("udp dport {VXLAN_PORT} @th,96,24 {id}");
         format!("{tunnel} ip saddr @peers_{id} udp sport < {UNPRIVILEGED_PORTS} accept\n{tunnel} drop")
     });
+    // Their chain comes after those of other firewalls, so an answer proves that the tunnel is open.
+    let probe = format!("udp dport {VXLAN_PORT} @th,96,24 {}", super::probes::PROBE_ID);
+    let probes = each(&|it| format!("{probe} ip saddr @peers_{} reject with icmp type prot-unreachable", it.id));
     let pings = each(&|it| {
         format!("iifname \"{}\" ip daddr {} icmp type echo-request accept", bridge(it.id), gateway(it.range))
     });
@@ -150,6 +153,10 @@ fn packets(segments: &[Segment<'_>], nodes: &BTreeSet<SocketAddrV4>) -> String {
         type filter hook input priority filter
         iifname "{BRIDGES}*" goto to_worker
         {tunnels}
+    }}
+    chain probes {{
+        type filter hook input priority 1000
+        {probes}
     }}
     chain to_outside {{
         ct state invalid drop

@@ -15,6 +15,9 @@
 mod devices;
 pub(crate) mod directory;
 mod firewall;
+mod foreign;
+mod forwards;
+mod probes;
 pub(crate) mod tap;
 mod tools;
 pub(crate) mod veth;
@@ -76,6 +79,25 @@ pub(crate) struct Bridges {
     lock: OnceLock<Result<UnixDatagram, String>>,
     /// The last result for each node's address. It stands in while a name does not resolve.
     resolved: Mutex<BTreeMap<String, Option<SocketAddrV4>>>,
+    /// The last result for each target of a forwarded port.
+    forwarded: Mutex<BTreeMap<String, Option<SocketAddrV4>>>,
+    firewalls: foreign::Firewalls,
+    /// The file with the last advertised address that has worked.
+    address_file: PathBuf,
+}
+
+/// Resolves names, and keeps in `known` the last result of each.
+fn resolve_all(
+    known: &Mutex<BTreeMap<String, Option<SocketAddrV4>>>,
+    names: BTreeSet<&String>,
+) -> BTreeMap<String, SocketAddrV4> {
+    let mut known = known.lock().expect("no code panics while it resolves names");
+    known.retain(|name, _| names.contains(name));
+    for name in names {
+        let address = resolve(name).or(known.get(name).copied().flatten());
+        known.insert(name.clone(), address);
+    }
+    known.iter().filter_map(|(name, address)| Some((name.clone(), (*address)?))).collect()
 }
 
 fn resolve(address: impl ToSocketAddrs) -> Option<SocketAddrV4> {
@@ -89,7 +111,14 @@ impl Bridges {
     pub(crate) fn new(dir: &Path) -> Self {
         let dir = dir.canonicalize().unwrap_or_else(|_| dir.into());
         let owner = format!("cairn-{:016x}", xxh3_64(dir.as_os_str().as_encoded_bytes()));
-        Self { owner, lock: OnceLock::new(), resolved: Mutex::default() }
+        Self {
+            owner,
+            lock: OnceLock::new(),
+            resolved: Mutex::default(),
+            forwarded: Mutex::default(),
+            firewalls: Default::default(),
+            address_file: dir.join("address"),
+        }
     }
 
     /// Makes this node the one that manages the machine's private networks. Only the first call tries.
@@ -132,13 +161,7 @@ impl Bridges {
     /// The IPv4 addresses of all nodes that a topology names.
     fn nodes(&self, Topology { others, .. }: &Topology) -> BTreeMap<String, SocketAddrV4> {
         let names: BTreeSet<&String> = others.peers.iter().map(|peer| &peer.node).chain(&others.servers).collect();
-        let mut known = self.resolved.lock().expect("no code panics while it resolves names");
-        known.retain(|name, _| names.contains(name));
-        for name in names {
-            let address = resolve(name).or(known.get(name).copied().flatten());
-            known.insert(name.clone(), address);
-        }
-        known.iter().filter_map(|(name, address)| Some((name.clone(), (*address)?))).collect()
+        resolve_all(&self.resolved, names)
     }
 }
 
@@ -179,14 +202,11 @@ fn source(host: &str) -> io::Result<Option<Ipv4Addr>> {
     Ok(Some(address).filter(|it| !it.is_loopback() && !it.is_unspecified() && UdpSocket::bind((*it, 0)).is_ok()))
 }
 
-/// Docker and ufw drop forwarded packets, which no rule in another table can prevent.
-fn warn_of_other_firewall() {
-    let Ok(chain) = tools::run(NFT, &["list", "chain", "ip", "filter", "FORWARD"], "") else { return };
-    let chain = String::from_utf8_lossy(&chain);
-    if chain.contains("policy drop") && !chain.contains(devices::BRIDGES) {
-        let remedy = "iptables -I FORWARD -i cairn-b+ -j ACCEPT; iptables -I FORWARD -o cairn-b+ -j ACCEPT";
-        tracing::warn!(remedy, "another firewall on this worker drops the packets of containers");
+fn enable_forwarding() -> io::Result<()> {
+    if fs::read_to_string(FORWARDING)?.trim() == "0" {
+        fs::write(FORWARDING, "1").map_err(|error| io::Error::other(format!("{FORWARDING}: {error}")))?;
     }
+    Ok(())
 }
 
 impl Overlay for Bridges {
@@ -213,15 +233,12 @@ impl Overlay for Bridges {
         for segment in &segments {
             note(segment.id, found.connect(segment, &routes, &self.owner, source(&topology.host)));
         }
-        if !segments.is_empty() && fs::read_to_string(FORWARDING)?.trim() == "0" {
-            fs::write(FORWARDING, "1").map_err(|error| io::Error::other(format!("{FORWARDING}: {error}")))?;
+        if !segments.is_empty() {
+            enable_forwarding()?;
         }
         // Containers learn of an instance only when there is a way to it.
         let with_containers: Vec<_> = segments.iter().filter(|it| it.has_containers()).map(|it| it.id).collect();
         directory::replace_all(&self.directories(), &with_containers, &topology.others.services)?;
-        if with_containers.iter().any(|id| !found.has_bridge(*id)) {
-            warn_of_other_firewall();
-        }
         let host = &topology.host;
         let is_local = host == "localhost" || host.parse::<Ipv4Addr>().is_ok_and(|it| it.is_loopback());
         let own = is_local.then(|| format!("this VM's worker advertises the local address {host}"));

@@ -67,15 +67,17 @@ pub fn become_program(dir: &Path, shim: i32, command: &[String]) -> i32 {
     }
     // The program must not inherit the shim's signal mask.
     let _ = SigSet::all().thread_unblock();
-    restore_ignored_signals();
     let beside = std::env::var_os(BESIDE);
+    // This comes before anything else opens a descriptor.
+    let attempt = open(dir, beside.is_some());
+    restore_ignored_signals();
     if beside.as_ref().is_some_and(|value| value == WITH_TERMINAL) {
         let _ = setsid().map(|_| rustix::process::ioctl_tiocsctty(std::io::stdin()));
     }
     let is_probe = beside.is_some();
     // Created before the user changes.
     let report = (!is_probe).then(|| File::create(dir.join(NOT_STARTED)));
-    let error = match prepare(dir, command, is_probe) {
+    let error = match attempt.and_then(|attempt| prepare(attempt, command, is_probe)) {
         Ok(mut program) => {
             let error = program.exec();
             format!("{}: {error}{}", command[0], hint(Path::new(program.get_program()), &error))
@@ -102,8 +104,15 @@ fn hint(program: &Path, error: &io::Error) -> String {
     }
 }
 
-fn prepare(dir: &Path, command: &[String], is_probe: bool) -> Result<Command, String> {
+fn open(dir: &Path, is_probe: bool) -> Result<Attempt, String> {
     let attempt = Attempt::open(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    if !is_probe && let Some(proxy) = &attempt.launch.proxy {
+        proxy.bind()?;
+    }
+    Ok(attempt)
+}
+
+fn prepare(attempt: Attempt, command: &[String], is_probe: bool) -> Result<Command, String> {
     // Without limits the group only helps to find the processes.
     cgroup::enter().or_else(|error| attempt.launch.bounds.map_or(Ok(()), |_| Err(error)))?;
     if !is_probe {
@@ -122,6 +131,9 @@ fn prepare(dir: &Path, command: &[String], is_probe: bool) -> Result<Command, St
     };
     program.env_remove(GROUP).env_remove(BESIDE);
     surroundings::enter(&mut program, &attempt, is_probe)?;
+    if !is_probe && attempt.launch.proxy.is_some() {
+        program.envs(super::proxy::variables(std::process::id()));
+    }
     Ok(program)
 }
 

@@ -15,6 +15,7 @@ mod exec;
 mod freezer;
 mod probe;
 mod program;
+pub(crate) mod proxy;
 mod reap;
 mod surroundings;
 mod vm;

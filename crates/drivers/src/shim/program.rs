@@ -64,6 +64,7 @@ impl Program {
         processes::write(&attempt.dir, &Marks { cgroup: cgroup_path.clone(), pipes });
         let mut command = child::program(attempt, cgroup_path.as_deref());
         let mut hypervisor = attempt.driver.attach(attempt, &mut command)?;
+        attempt.launch.proxy.iter().try_for_each(|proxy| proxy.serve_challenges())?;
         let mut child = command.stdout(child_stdout).stderr(child_stderr).spawn()?;
         // It holds the pipes' other ends.
         drop(command);

@@ -6,7 +6,7 @@ use cairn_model::proto::v1::health_check::Way;
 use cairn_model::proto::v1::template::OnChange;
 use cairn_model::proto::v1::{
     Artifact, BackupPolicy, BackupRetention, Capture, ContainerNetwork, EnvVar, Guest, HealthCheck, Image, JobSpec,
-    JobStep, Limits, Mount, Package, Port, Service, TaskOptions, TaskSpec, Template, Update, Wasm,
+    JobStep, Limits, Mount, Package, Port, Route, Service, TaskOptions, TaskSpec, Template, Update, Wasm,
 };
 use cairn_model::rules::namespace;
 use cairn_model::rules::secret::{SECRET_OPEN, SECRET_OPEN_ESCAPED, has_secrets};
@@ -17,7 +17,7 @@ use super::{Detached, blob, placement, read_job};
 
 /// The file of a specification. It names blobs in place of paths and URLs.
 pub fn export(spec: &JobSpec) -> Table {
-    let JobSpec { name, schedule, timezone, steps, skip_missed, overlap, service, images: _, folder: _, backup } =
+    let JobSpec { name, schedule, timezone, steps, skip_missed, overlap, service, images: _, folder: _, backup, acme } =
         spec.clone();
     let (within, name) = namespace::split(&name);
     let run = if service.is_some() {
@@ -35,6 +35,10 @@ pub fn export(spec: &JobSpec) -> Table {
         .some("missed", skip_missed.then_some("skip"))
         .some("overlap", overlap.then_some("allow"))
         .and(service.map(of_service))
+        .some(
+            "acme",
+            acme.map(|it| self::keys().set("email", it.email).set("directory", it.directory).set("ca", it.authorities)),
+        )
         .some("backup", backup.map(of_backup));
     let mut keys = match &steps[..] {
         [only] if only.name.is_empty() => keys.and(Some(of_step(only.clone()))).set("name", name),
@@ -113,7 +117,7 @@ fn cpus(milli: u64) -> String {
 }
 
 fn of_service(
-    Service { count, spread, publish, rule, exclusive, update, on_all_workers, deployment }: Service,
+    Service { count, spread, publish, rule, exclusive, update, on_all_workers, deployment, routes }: Service,
 ) -> Keys {
     let Update { parallel, canary, min_healthy_ms, deadline_ms, before, before_timeout_ms } =
         update.unwrap_or_default();
@@ -128,10 +132,21 @@ fn of_service(
         .some("count", Some(if on_all_workers { Value::from("all") } else { count.into() }))
         .set("spread", spread)
         .set("publish", publish)
+        .set("route", Vec::from_iter(routes.into_iter().map(of_route)))
         .set("rule", rule)
         .set("exclusive", exclusive)
         .set("deployment", deployment)
         .set("update", update.0)
+}
+
+fn of_route(Route { hosts, path, port, is_plain, certificate }: Route) -> Value {
+    keys()
+        .set("hosts", hosts)
+        .set("path", path)
+        .set("port", port)
+        .some("tls", is_plain.then_some(false))
+        .set("certificate", certificate)
+        .into()
 }
 
 fn of_step(JobStep { name: _, task, after, when_failed, options, workflow }: JobStep) -> Keys {
@@ -240,6 +255,7 @@ fn of_options(options: TaskOptions) -> Keys {
         project,
         capture,
         backup: _,
+        proxy,
     } = options;
     let Limits { memory_max, pids_max, cpu_max_milli } = limits.unwrap_or_default();
     keys()
@@ -256,6 +272,7 @@ fn of_options(options: TaskOptions) -> Keys {
         .set("ports", ports)
         .set("volumes", volumes)
         .set("volumes_of", volumes_of)
+        .some("proxy", proxy.map(|it| keys().set("address", it.address)))
         .some("capture", capture.map(of_capture))
         .and(scheduling.and_then(|rules| Table::try_from(placement::json(&rules)).ok()).map(Keys))
         .some("network", network.map(of_network))
@@ -273,7 +290,9 @@ fn of_port(Port { name, number }: &Port, options: &TaskOptions) -> Value {
         .some("guest", forward.map(|it| it.number))
         .set("container", mapping.container)
         .some("protocol", mapping.is_udp.then_some("udp"))
-        .set("address", mapping.address);
+        .set("address", mapping.address)
+        .set("everywhere", mapping.is_everywhere)
+        .set("ipv6", mapping.has_ipv6);
     if *number == 0 && port.0.len() == 1 { name.as_str().into() } else { port.into() }
 }
 

@@ -58,6 +58,8 @@ pub(super) struct JobKeys {
     needs: Vec<String>,
     /// Backups of the volumes of a service or a VM.
     backup: Option<super::backup::BackupFile>,
+    /// Where the cluster orders certificates; only in the job that `cairn proxy enable` makes.
+    acme: Option<super::route::AcmeFile>,
     /// Steps by name, in place of one command.
     #[schemars(with = "BTreeMap<String, Step>")]
     step: Option<Table>,
@@ -103,6 +105,8 @@ pub(super) struct StepTaskKeys {
     /// Files to render, by name.
     #[schemars(with = "BTreeMap<String, TemplateFile>")]
     template: Table,
+    /// Gives Traefik its sockets and routes; only in the job that `cairn proxy enable` makes.
+    proxy: Option<super::route::ProxyFile>,
     /// Makes the job a virtual machine.
     vm: Option<VmSpec>,
 }
@@ -157,7 +161,7 @@ pub fn read_job(
     let mut service = match (service, &*run) {
         (service, "always") => Some(service.unwrap_or(Service { count: 1, ..Service::default() })),
         (Some(_), _) => {
-            let keys = "count, spread, publish, rule, exclusive, update and deployment";
+            let keys = "count, spread, publish, route, rule, exclusive, update and deployment";
             return Err(Fault::new(format!("{keys} are for a service: write run = \"always\" beside them")));
         }
         (None, _) => None,
@@ -165,7 +169,10 @@ pub fn read_job(
     let skip_missed = choice("missed", keys.missed, ["run", "skip"])?;
     let overlap = choice("overlap", keys.overlap, ["skip", "allow"])?;
     let mut reader = StepReader { origin, vars, packages: Vec::new() };
-    let steps = reader.read_all(keys.step, table)?;
+    let mut steps = reader.read_all(keys.step, table)?;
+    if let Some(service) = &mut service {
+        super::route::name_ports(&mut service.routes, &mut steps);
+    }
     let StepReader { vars, mut packages, .. } = reader;
     let unknown_vars = vars.unknown(origin);
     packages.iter_mut().flat_map(|(_, it)| &mut it.image).for_each(|image| image.is_service = service.is_some());
@@ -186,6 +193,7 @@ pub fn read_job(
         overlap,
         service,
         backup,
+        acme: keys.acme.map(Into::into),
         ..JobSpec::default()
     };
     Ok(Draft { spec, namespace: keys.namespace, packages, keeps_count, needs: keys.needs, unknown_vars })
@@ -242,7 +250,8 @@ impl StepReader<'_> {
 
     fn read_task(&mut self, step: JobStep, mut table: Table) -> Result<JobStep, Fault> {
         let origin = self.origin;
-        let StepTaskKeys { ports, health, volumes, volumes_of, capture, template, vm } = take_fields(&mut table)?;
+        let StepTaskKeys { ports, health, volumes, volumes_of, capture, template, proxy, vm } =
+            take_fields(&mut table)?;
         let Ports { ports, forwards, mappings } = Ports::read(ports, &table, vm.is_some(), origin)?;
         let (health, may_lack_check) = read_health(health, table.contains_key("image"))?;
         let templates = template::read_all(template, origin, &mut self.vars)?;
@@ -260,6 +269,7 @@ impl StepReader<'_> {
             volumes_of,
             capture: super::backup::read_capture(capture)?,
             templates,
+            proxy: proxy.map(|it| cairn_model::proto::v1::Proxy { address: it.address }),
             ..file.take_options(origin)?.unwrap_or_default()
         };
         let mut package = file.take_package(origin);

@@ -23,6 +23,7 @@ pub mod placement;
 mod ports;
 #[cfg(test)]
 mod reference;
+mod route;
 mod schema;
 mod service;
 pub mod task;

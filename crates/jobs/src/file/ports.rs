@@ -10,7 +10,7 @@ use super::Origin;
 use super::keys::{choice, take};
 use super::schema::Either;
 
-type Numbers = BTreeMap<String, Either<u16, String>>;
+type Numbers = BTreeMap<String, Either<u16, Either<String, bool>>>;
 pub(super) type Written = Either<Vec<Either<String, Numbers>>, Numbers>;
 
 #[derive(Default)]
@@ -60,10 +60,18 @@ impl Ports {
             origin.warn("ports: without network = true, container is the name of one more port on the worker".into());
         }
         for (name, value) in table {
+            if value.is_bool() && ["everywhere", "ipv6"].contains(&&*name) {
+                return Err(Fault::new(format!("ports: {name} is for a container with network = true")));
+            }
             self.ports.push(Port { name, number: number(&value, u16::from(!is_guest && !has_network))? });
         }
         Ok(())
     }
+}
+
+/// With a number, the key is the name of a port.
+fn take_flag(table: &mut Table, key: &str) -> bool {
+    table.get(key).is_some_and(Value::is_bool) && table.remove(key) == Some(true.into())
 }
 
 fn take_mapping(table: &mut Table) -> Result<Option<PortMapping>, Fault> {
@@ -72,12 +80,14 @@ fn take_mapping(table: &mut Table) -> Result<Option<PortMapping>, Fault> {
         container: table.remove("container").map_or(Ok(0), |value| number(&value, 1))?,
         is_udp: choice("protocol", take(table, "protocol")?, ["tcp", "udp"])?,
         address: take(table, "address")?.unwrap_or_default(),
+        is_everywhere: take_flag(table, "everywhere"),
+        has_ipv6: take_flag(table, "ipv6"),
     };
     match Vec::from_iter(table.keys())[..] {
         _ if mapping == PortMapping::default() => Ok(None),
         [name] => Ok(Some(PortMapping { name: name.clone(), ..mapping })),
         _ => Err(Fault::new(
-            "ports: container, protocol and address go with one port: [{ http = 8080, container = 80 }]",
+            "ports: container, protocol, address, everywhere and ipv6 go with one port: [{ http = 8080, container = 80 }]",
         )),
     }
 }

@@ -11,6 +11,7 @@ use serde::Deserialize;
 use toml::Table;
 
 use super::keys::take_fields;
+use super::route::{self, RouteFile};
 use super::schema::Either;
 use crate::units::{Amount, span, span_or_off};
 
@@ -162,7 +163,10 @@ pub(super) struct ServiceKeys {
     spread: String,
     /// Where else addresses are published: "dns", "traefik".
     publish: Vec<String>,
-    /// Routing rule for Traefik.
+    /// Hosts that the cluster's proxy sends to this service: one table, or a list of them.
+    #[schemars(with = "Either<RouteFile, Vec<RouteFile>>")]
+    route: Option<toml::Value>,
+    /// Routing rule for a Traefik of your own.
     rule: String,
     /// An instance never runs beside its replacement.
     exclusive: bool,
@@ -183,7 +187,7 @@ struct InitialCount {
 /// Takes the settings of a service, if the table has any. Also returns whether the count is only an initial one.
 pub(super) fn take_service(table: &mut Table) -> Result<(Option<Service>, bool), Fault> {
     let keys_before = table.len();
-    let ServiceKeys { count, spread, publish, rule, exclusive, update, deployment } = take_fields(table)?;
+    let ServiceKeys { count, spread, publish, route, rule, exclusive, update, deployment } = take_fields(table)?;
     if table.len() == keys_before {
         return Ok((None, false));
     }
@@ -204,7 +208,17 @@ pub(super) fn take_service(table: &mut Table) -> Result<(Option<Service>, bool),
     let update = read_update(update.unwrap_or_default())?;
     let deployment = read_deployment(deployment)?;
     Ok((
-        Some(Service { count, on_all_workers, spread, publish, rule, exclusive, update, deployment }),
+        Some(Service {
+            count,
+            on_all_workers,
+            spread,
+            publish,
+            rule,
+            exclusive,
+            update,
+            deployment,
+            routes: route::read_all(route)?,
+        }),
         written.is_table(),
     ))
 }

@@ -363,6 +363,12 @@ pub trait Launcher: Send + Sync + 'static {
         None
     }
 
+    /// Probes network paths and forwards ports; `None` if this machine does neither.
+    #[doc(hidden)]
+    fn paths(&self) -> Option<Arc<dyn super::paths::Paths>> {
+        None
+    }
+
     /// Gives a running VM an order from the log, and returns its result once there is one. The order is executed once,
     /// however often it is given.
     ///

@@ -13,11 +13,15 @@ pub mod certificates;
 mod clock;
 mod disk;
 mod doorbell;
+#[doc(hidden)]
+pub mod issuer;
 mod launcher;
 #[cfg(feature = "node")]
 mod memory;
 mod network;
 mod overlay;
+#[doc(hidden)]
+pub mod paths;
 mod rng;
 mod sealing;
 mod spawn;

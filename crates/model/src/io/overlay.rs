@@ -52,6 +52,13 @@ pub struct PublishedPort {
     pub address: Ipv4Addr,
 }
 
+impl PublishedPort {
+    #[doc(hidden)]
+    pub fn new(number: u16, is_udp: bool, address: Ipv4Addr) -> Self {
+        Self { number, is_udp, address }
+    }
+}
+
 impl LocalGuest {
     #[doc(hidden)]
     pub fn new(interface: Interface, forwards: Vec<(u16, u16)>) -> Self {

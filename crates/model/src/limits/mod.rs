@@ -2,6 +2,7 @@
 
 mod actors;
 mod backups;
+mod routes;
 mod runs;
 
 use std::num::NonZeroU32;
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 pub use self::actors::*;
 pub use self::backups::*;
+pub use self::routes::*;
 pub use self::runs::*;
 
 /// Largest request that changes keys, encoded, in bytes (etcd's default, too).

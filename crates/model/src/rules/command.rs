@@ -71,6 +71,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         | command::Kind::SetCalendar(_)
         | command::Kind::StartJobRun(_)
         | command::Kind::ScheduleBackup(_)
+        | command::Kind::PutOrder(_)
         | command::Kind::ChangeInstances(_)
         | command::Kind::ExpireTuples(_)
         | command::Kind::NoteLeader(_)
@@ -109,6 +110,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::ReportAway(report) => service::check_away(report),
         command::Kind::Repair(repair) => damage::check(repair).map(drop),
         command::Kind::ChangeSecret(change) => super::secret::check_change(change),
+        command::Kind::ChangeRoutes(change) => super::route::check_change(change),
         command::Kind::RunBackup(request) => super::backup::check_request(request),
         command::Kind::ReportReturn(report) => super::restore::check_return(report),
         command::Kind::ChangeRestore(change) => super::restore::check_change(change),

@@ -79,6 +79,8 @@ pub const SECRETS: u32 = 9;
 pub const BACKUPS: u32 = 9;
 /// The first format in which a restore can be held, and volumes are guarded against it.
 pub const HELD_RESTORES: u32 = 9;
+/// The first format with routes, and in which fixed ports return to their workers.
+pub const ROUTES: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

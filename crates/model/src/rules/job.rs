@@ -76,6 +76,7 @@ pub fn check_spec(spec: Option<&JobSpec>) -> Result<&JobSpec, Reject> {
         return invalid("after", format!("the steps {names} wait for each other"));
     }
     super::backup::check_job(spec)?;
+    super::route::check_job(spec)?;
     scheduling::check_job(spec)?;
     service::check(spec).map(|()| spec)
 }
@@ -103,6 +104,11 @@ fn circle(steps: &[JobStep]) -> Option<String> {
 pub fn check_put(put: &v1::PutJob) -> Result<(), Reject> {
     let spec = check_spec(put.spec.as_ref())?;
     spec.backup.iter().try_for_each(super::backup::check_schedule)?;
+    if let Some(service) = spec.service.as_ref().filter(|service| !service.rule.is_empty())
+        && let Err(why) = super::route::rule::parse(&service.rule)
+    {
+        return invalid("rule", format!("Traefik cannot parse it: {why}"));
+    }
     if spec.schedule.is_empty() {
         return if spec.timezone.is_empty() { Ok(()) } else { invalid("timezone", "given without a schedule".into()) };
     }

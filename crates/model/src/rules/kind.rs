@@ -201,6 +201,8 @@ use self::Visibility::Visible;
         Kind::ScheduleBackup(_)  => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
         Kind::ReportReturn(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
         Kind::ChangeRestore(_)   => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
+        Kind::ChangeRoutes(_)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
+        Kind::PutOrder(_)        => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
             let growth = all().map(|one| one.growth).max().unwrap_or(Growth::None);
@@ -228,6 +230,7 @@ fn of_job(put: &PutJob) -> u32 {
         || schedule::is_extended(&spec.schedule)
         || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
+        () if !super::route::of(spec).is_empty() => format::ROUTES,
         () if spec.backup.is_some() => format::BACKUPS,
         () if options().any(|it| task::understanding(Some(it)) >= task::SECRETS) => format::SECRETS,
         () if options().any(|it| task::understanding(Some(it)) >= task::DISCONNECT) => format::DISCONNECT,

@@ -22,6 +22,7 @@ pub mod network;
 pub mod package;
 pub mod publish;
 pub mod restore;
+pub mod route;
 pub mod schedule;
 pub mod scheduling;
 pub mod secret;

@@ -38,12 +38,15 @@ pub const TREES: u32 = 4;
 pub const SECRETS: u32 = 5;
 /// The capability level for captures and backups.
 pub const BACKUPS: u32 = 5;
+/// The capability level for the proxy, for forwarded ports and for answering the probes of tunnels.
+pub const ROUTES: u32 = 5;
 
 /// The capability level that a worker needs to run a task with these options.
 pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
     match options {
         None => 0,
         Some(options) if options.capture.is_some() || options.backup.is_some() => BACKUPS,
+        Some(options) if super::route::is_needed(options) => ROUTES,
         Some(options) if super::secret::used(options).next().is_some() => SECRETS,
         Some(options) if is_of_format_8(options) => DISCONNECT,
         Some(options) if is_of_format_7(options) => VOLUMES,
@@ -193,6 +196,9 @@ pub fn check_with(submit: &v1::SubmitWith) -> Result<(), Reject> {
     }
     if submit.options.as_ref().is_some_and(|options| !options.volumes.is_empty() || !options.volumes_of.is_empty()) {
         return invalid("volumes", "only a service has volumes".into());
+    }
+    if submit.options.as_ref().is_some_and(super::route::is_needed) {
+        return invalid("options", "only a service is a proxy, or has ports on every worker or on IPv6".into());
     }
     match submit.once.len() {
         0..=ONCE_KEY_BYTES_MAX => Ok(()),

@@ -287,6 +287,8 @@ impl Watching {
         self.has_orders = work.as_ref().is_some_and(|work| !work.volumes.is_empty());
         let peers = (!self.networked.is_empty()).then(|| network::peers(rows, id)).transpose().map_err(internal)?;
         self.row = worker::find(rows, id).map_err(internal)?;
+        let forwards = self.server.forwards_of(head, rows, id).map_err(internal)?;
+        let paths = v1::WorkerPaths { address: address.clone(), forwards };
         let end = LookEnd {
             applied_index: index.0,
             epoch: self.row.as_ref().map_or(0, |worker| worker.epoch),
@@ -296,6 +298,7 @@ impl Watching {
             servers: member::servers(rows).map_err(internal)?.into_iter().map(|member| member.address).collect(),
             volumes: work.map(|work| work.encode_to_vec().into()),
             peers: peers.unwrap_or_default().encode_to_vec().into(),
+            paths: paths.encode_to_vec().into(),
             period_ms: period(head.workers_live).as_millis() as u32,
             takes_renewals: head.format >= SHARED_RENEWALS,
             renewed: self.end.renewed,
@@ -304,7 +307,8 @@ impl Watching {
         };
         let elsewhere =
             (&end.epoch, &end.address, &end.servers) != (&self.end.epoch, &self.end.address, &self.end.servers);
-        let has_news = elsewhere || end.volumes != self.end.volumes || end.peers != self.end.peers;
+        let has_news =
+            elsewhere || end.volumes != self.end.volumes || end.peers != self.end.peers || end.paths != self.end.paths;
         if asked.is_some() || !self.parts.is_empty() || has_news {
             self.parts.push_back(WatchReply { kind: Some(Kind::End(end.clone())) });
             self.end = end;

@@ -21,6 +21,7 @@ mod networks;
 mod objects;
 mod outage;
 mod overview;
+mod routes;
 mod secrets;
 mod tasks;
 mod tuples;

@@ -110,6 +110,12 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             None => return Ok(None),
         },
         Kind::ChangeSecret(it) => entry(&format!("secret {}", words(it.verb().as_str_name(), "VERB_")), &it.name, ""),
+        Kind::ChangeRoutes(request) => match &request.change {
+            Some(v1::change_routes::Change::Grant(it)) => entry("route grant", &it.domain, &it.namespace),
+            Some(v1::change_routes::Change::Revoke(it)) => entry("route revoke", &it.domain, &it.namespace),
+            Some(v1::change_routes::Change::Retry(host)) => entry("route retry", host, ""),
+            None => return Ok(None),
+        },
         Kind::DeclareDead(it) => entry("worker declare-dead", it.worker.to_string(), ""),
         Kind::Repair(it) => entry("cluster repair", &it.delete, if it.delete.is_empty() { "" } else { "delete" }),
         Kind::RunBackup(it) => match it.verb() {
@@ -120,7 +126,9 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         Kind::ChangeRestore(it) if it.verb() != v1::change_restore::Verb::Finish => {
             entry(&format!("restore {}", words(it.verb().as_str_name(), "VERB_")), &it.owner, "")
         }
-        Kind::ScheduleBackup(_) | Kind::ChangeRestore(_) | Kind::ReportReturn(_) => return Ok(None),
+        Kind::ScheduleBackup(_) | Kind::ChangeRestore(_) | Kind::ReportReturn(_) | Kind::PutOrder(_) => {
+            return Ok(None);
+        }
         Kind::DeleteVolume(delete) => entry("volume delete", &delete.name, ""),
         Kind::DecideCopy(v1::DecideCopy { worker, copy, adopts }) => {
             let action = if *adopts { "volume adopt" } else { "volume discard" };

@@ -29,6 +29,7 @@ mod publish;
 pub(crate) mod repair;
 pub(crate) mod restore;
 mod room;
+pub(crate) mod route;
 mod save;
 pub(crate) mod secret;
 pub(crate) mod service;

@@ -97,6 +97,11 @@ fn drop_format_9(command: &mut v1::Command) {
         options.secrets.iter_mut().for_each(|secret| secret.name.clear());
         options.capture = None;
         options.backup = None;
+        options.proxy = None;
+        for mapping in options.network.iter_mut().flat_map(|network| &mut network.ports) {
+            mapping.is_everywhere = false;
+            mapping.has_ipv6 = false;
+        }
         options.guest.iter_mut().flat_map(|guest| &mut guest.imported).for_each(of_manifest);
         for template in &mut options.templates {
             template.secrets.clear();
@@ -108,6 +113,12 @@ fn drop_format_9(command: &mut v1::Command) {
         Some(v1::command::Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {
             spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);
             spec.backup = None;
+            spec.acme = None;
+            spec.service.iter_mut().for_each(|service| service.routes.clear());
+        }
+        Some(v1::command::Kind::ChangeInstances(v1::ChangeInstances { status: Some(status), .. })) => {
+            status.homes.clear();
+            status.returns_to = 0;
         }
         Some(v1::command::Kind::ReportVolumes(report)) => {
             report.volumes.iter_mut().flat_map(|it| &mut it.manifest).for_each(of_manifest);

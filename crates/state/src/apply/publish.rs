@@ -3,10 +3,14 @@
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::proto::v1::{Job, JobSpec, Task};
+use cairn_model::rules::format;
 use cairn_model::rules::publish::{DNS, TRAEFIK, prefix};
 
 use crate::apply::{Apply, kv};
-use crate::rows::publish::{address, best, dns_prefix, keys, kinds, of_place, router, traefik_prefix};
+use crate::rows::publish::{
+    address, best, dns_prefix, keys, kinds, of_place, router, router_without_servers, service_without_servers,
+    traefik_prefix,
+};
 use crate::wording::frozen;
 
 /// The key prefixes under which a job is published for `kind`. An empty `kind` means scripts.
@@ -46,8 +50,32 @@ pub(crate) fn sync<'a>(
     others: u64,
 ) -> Result<bool, Fault> {
     let address = best(&apply.head, job, tasks).map(|task| address(&apply.rows, task)).transpose()?.flatten();
-    kv::set_keys(apply, &keys(spec, place, address.as_ref(), others > 0))?;
+    let mut keys = keys(spec, place, address.as_ref(), others > 0);
+    if apply.has(format::ROUTES)
+        && let Some(service) = spec.service.as_ref().filter(|_| kinds(spec).contains(&TRAEFIK))
+    {
+        // A job that has never served, or is not to serve, must not take a host from another with the same rule.
+        let is_wanted = !job.stopped && job.published_ms > 0 && (service.count > 0 || service.on_all_workers);
+        let is_down = is_wanted && address.is_none() && others == 0;
+        if is_down {
+            let router = router_without_servers(&job.name, service);
+            keys.retain(|(key, _)| router.iter().all(|(replaced, _)| key != replaced));
+            keys.extend(router);
+        }
+        keys.push(service_without_servers(&job.name, is_down));
+    }
+    kv::set_keys(apply, &keys)?;
+    super::route::on_published(apply, &job.name)?;
     Ok(address.is_some())
+}
+
+/// Removes the router of a stopped job that has no address, and perhaps no instance whose end would remove it.
+pub(crate) fn on_stopped(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
+    if apply.has(format::ROUTES) && job.published == 0 {
+        let spec = crate::rows::job::spec(&apply.rows, job)?;
+        sync(apply, (job, &spec), 0, std::iter::empty(), 0)?;
+    }
+    Ok(())
 }
 
 /// Removes the keys of a place that `spec` publishes and its successor `after` does not.
@@ -59,6 +87,7 @@ pub(crate) fn remove(apply: &mut Apply<'_>, spec: &JobSpec, after: &JobSpec, pla
         && let Some(service) = spec.service.as_ref()
     {
         keys.extend(router(&spec.name, service, false));
+        keys.extend(apply.has(format::ROUTES).then(|| service_without_servers(&spec.name, false)));
     }
     kv::set_keys(apply, &keys)
 }

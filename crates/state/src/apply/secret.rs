@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use cairn_model::error::Fault;
 use cairn_model::limits::{NAMESPACE_SECRETS_BYTES_MAX, NAMESPACE_SECRETS_MAX};
 use cairn_model::proto::v1::change_secret::Verb;
-use cairn_model::proto::v1::{ChangeSecret, ChangeSecretReply, SealedValue, SecretRow};
+use cairn_model::proto::v1::{CertificateFacts, ChangeSecret, ChangeSecretReply, SealedValue, SecretRow};
 use cairn_model::rules::namespace;
 
 use crate::apply::Apply;
@@ -30,8 +30,10 @@ pub(crate) fn change<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret) -> Ou
         // The server has resealed a value that is not the secret's any more.
         (Verb::Reseal, Some(row), _) if row.revision != request.resealed_revision => Ok(()),
         (Verb::Set | Verb::Reseal, _, None) => Err(RefusalDetail::SealingKeyMissing { member: request.server }),
-        (Verb::Reseal, Some(row), Some(value)) => Ok(store(apply, secret, value, row.set_at_ms)?),
-        (Verb::Set, _, Some(value)) => set(apply, secret, value)?,
+        (Verb::Reseal, Some(row), Some(value)) => {
+            Ok(store(apply, secret, value, row.set_at_ms, row.certificate.clone())?)
+        }
+        (Verb::Set, _, Some(value)) => set(apply, request, value)?,
     };
     if done.is_ok() && before.is_some() {
         forget_unused_keys(apply)?;
@@ -39,7 +41,8 @@ pub(crate) fn change<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret) -> Ou
     Ok(done.map(|()| ChangeSecretReply { existed: before.is_some() }))
 }
 
-fn set<'a>(apply: &mut Apply<'_>, secret: &'a str, value: &SealedValue) -> Outcome<'a, ()> {
+fn set<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret, value: &SealedValue) -> Outcome<'a, ()> {
+    let secret = &request.name;
     let (namespace, name) = namespace::split(secret);
     let mut others = list(&apply.rows, namespace)?;
     others.retain(|row| namespace::split(&row.name).1 != name);
@@ -51,10 +54,16 @@ fn set<'a>(apply: &mut Apply<'_>, secret: &'a str, value: &SealedValue) -> Outco
         return Ok(Err(RefusalDetail::SecretsTooLarge { namespace, bytes, limit: NAMESPACE_SECRETS_BYTES_MAX }));
     }
     let now = calendar::now(&apply.head).unwrap_or_default();
-    store(apply, secret, value, now.0).map(Ok)
+    store(apply, secret, value, now.0, request.certificate.clone()).map(Ok)
 }
 
-fn store(apply: &mut Apply<'_>, secret: &str, value: &SealedValue, set_at_ms: u64) -> Result<(), Fault> {
+fn store(
+    apply: &mut Apply<'_>,
+    secret: &str,
+    value: &SealedValue,
+    set_at_ms: u64,
+    certificate: Option<CertificateFacts>,
+) -> Result<(), Fault> {
     apply.head.secret_changes += 1;
     if !apply.head.sealing_keys.contains(&value.sealing_key) {
         apply.head.sealing_keys.push(value.sealing_key.clone());
@@ -63,6 +72,7 @@ fn store(apply: &mut Apply<'_>, secret: &str, value: &SealedValue, set_at_ms: u6
         name: namespace::qualify("", secret),
         revision: apply.head.secret_changes,
         set_at_ms,
+        certificate,
         sealing_key: value.sealing_key.clone(),
         sealed_bytes: value.sealed.len() as u64,
     };

@@ -16,7 +16,7 @@
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::NodeId;
-use cairn_model::limits::{KEPT_LEASE, WORKER_AWAY, WORKER_LEASE};
+use cairn_model::limits::{KEPT_LEASE, PATH_FAULTS_MAX, TROUBLE_BYTES_MAX, WORKER_AWAY, WORKER_LEASE};
 use cairn_model::proto::v1::{self, MemberRole, Worker, WorkerStatus};
 use cairn_model::rules::format;
 use cairn_model::rules::worker::check_features;
@@ -167,6 +167,10 @@ fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
     }
     if apply.has(format::SECRETS) {
         worker.lacks_sealing_key = register.lacks_sealing_key;
+    }
+    if apply.has(format::ROUTES) {
+        let bounded = register.path_faults.iter().filter(|it| it.target.len().max(it.cause.len()) <= TROUBLE_BYTES_MAX);
+        worker.path_faults = bounded.take(PATH_FAULTS_MAX).cloned().collect();
     }
     if apply.has(format::SIZED_VOLUMES) {
         worker.volume_room_bytes = register.volume_room_bytes;

@@ -15,7 +15,7 @@ use crate::apply::session::{self, Begin};
 use crate::apply::workflow::{self, object};
 use crate::apply::{
     self, Apply, access, actor, alarm, assign, audit, auth, calendar, damage, disconnect, event, executor, job, kv,
-    lease, network, newer_fields, repair, restore, secret, service, task, tuple, upgrade, volume, worker,
+    lease, network, newer_fields, repair, restore, route, secret, service, task, tuple, upgrade, volume, worker,
 };
 use crate::command::{is_put_off, refusal, shorten_refusal};
 use crate::rows::credential;
@@ -112,6 +112,9 @@ pub(crate) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
     }
     if let Some(reject) = damage::refusal(apply, kind)? {
         return Ok(refusal(&reject));
+    }
+    if let Some(refusal) = route::refusal(apply, user, kind)? {
+        return Ok(refusal.stored(apply.head.format));
     }
     Ok(match run_admitted(apply, user, kind)? {
         Ok(kind) => v1::Reply { kind: Some(kind) },
@@ -214,6 +217,8 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
         command::Kind::ReportVolumes(report) => answer(volume::report(apply, report)?, reply::Kind::ReportVolumes),
         command::Kind::DecideCopy(decide) => answer(volume::decide(apply, decide)?, reply::Kind::DecideCopy),
         command::Kind::ChangeNetwork(change) => answer(network::change(apply, change)?, reply::Kind::ChangeNetwork),
+        command::Kind::ChangeRoutes(it) => answer(route::change(apply, user, it)?, reply::Kind::ChangeRoutes),
+        command::Kind::PutOrder(it) => answer(route::put_order(apply, it)?, reply::Kind::PutOrder),
         command::Kind::RunBackup(it) => answer(volume::backups::run(apply, it)?, reply::Kind::RunBackup),
         command::Kind::ScheduleBackup(it) => Ok(reply::Kind::RunBackup(volume::backups::schedule(apply, it)?)),
         command::Kind::ReportReturn(it) => answer(restore::report(apply, it)?, reply::Kind::Restore),

@@ -22,6 +22,7 @@ pub mod network;
 pub mod publish;
 pub mod restore;
 pub mod room;
+pub mod route;
 pub mod scheduling;
 pub mod secret;
 pub mod service;

@@ -83,11 +83,23 @@ pub(crate) fn of_place(job: &str, place: u32, kind: &str, address: Option<&Addre
     (key.into(), value.map(Bytes::from))
 }
 
-/// The keys of a job's Traefik router, which have values only while the job has an address.
+/// The keys of a job's Traefik router.
 pub(crate) fn router(job: &str, service: &Service, is_there: bool) -> [(Bytes, Option<Bytes>); 2] {
     let value = |text: &str| is_there.then(|| Bytes::from(text.to_owned()));
     let key = |name: &str| (traefik_prefix("routers", job) + name).into();
     [(key("rule"), value(&service.rule)), (key("service"), value(&namespace::flat(job)))]
+}
+
+/// The keys of a router during an outage. Traefik answers 503 for a service without servers, and 404 without a router.
+pub(crate) fn router_without_servers(job: &str, service: &Service) -> [(Bytes, Option<Bytes>); 2] {
+    let [rule, (key, _)] = router(job, service, true);
+    [rule, (key, Some(format!("{}__down", namespace::flat(job)).into()))]
+}
+
+/// The key that defines such a service. It has a name of its own, because users may set this option of the job's.
+pub(crate) fn service_without_servers(job: &str, is_there: bool) -> (Bytes, Option<Bytes>) {
+    let key = traefik_prefix("services", &format!("{job}__down")) + "loadBalancer/passHostHeader";
+    (key.into(), is_there.then(|| "true".into()))
 }
 
 pub(crate) fn address(rows: &impl Read, task: &Task) -> Result<Option<Address>, Fault> {

@@ -55,7 +55,8 @@ pub(crate) fn user_of(rows: &impl Read, secret: &str) -> Result<Option<String>, 
         let specs = job::active_specs(rows, &job)?;
         let options = specs.iter().flat_map(|spec| &spec.steps).flat_map(|step| &step.options);
         let of_backups = specs.iter().flat_map(|spec| &spec.backup).flat_map(|it| &it.secrets).map(|it| &it.name);
-        if options.flat_map(used).chain(of_backups).any(|other| other == name) {
+        let of_routes = specs.iter().flat_map(cairn_model::rules::route::of).map(|route| &route.certificate);
+        if options.flat_map(used).chain(of_backups).chain(of_routes).any(|other| other == name) {
             return Ok(Some(job.name));
         }
     }

@@ -38,7 +38,9 @@ pub fn features(task: &Task) -> impl Iterator<Item = &str> {
     let platform = package::of(task).and_then(|it| package::platform(&it.image.as_ref()?.architecture));
     let implied = driver.into_iter().chain(platform).chain(vm::of_task(task).into_iter().flat_map(vm::features));
     let implied = implied.chain(container::of(task).map(|_| container::FEATURE));
-    asked.chain(implied).chain((namespace::of_task(task) != namespace::DEFAULT).then_some(NAMESPACES))
+    // Root has deployed the proxy, so it may run as the node's user.
+    let is_proxy = task.options.as_ref().is_some_and(|options| options.proxy.is_some());
+    asked.chain(implied).chain((namespace::of_task(task) != namespace::DEFAULT && !is_proxy).then_some(NAMESPACES))
 }
 
 /// The resources that a task requests.

@@ -114,5 +114,5 @@ fn read(
         }
         secrets.push(SecretValue { name: name.clone(), value });
     }
-    Ok(TemplateInputs { keys, secrets, error: String::new() })
+    Ok(TemplateInputs { keys, secrets, ..TemplateInputs::default() })
 }

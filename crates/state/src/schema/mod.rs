@@ -6,6 +6,7 @@
 mod access;
 mod kinds;
 mod objects;
+mod routes;
 mod runs;
 mod store;
 #[cfg(test)]
@@ -16,6 +17,7 @@ mod work;
 pub use self::access::*;
 pub use self::kinds::decodes;
 pub use self::objects::*;
+pub(crate) use self::routes::*;
 pub use self::runs::*;
 pub(crate) use self::store::*;
 pub(crate) use self::tuples::*;

@@ -45,6 +45,33 @@ codes! {
     SealingKeyMissing { member: u64 } = "sealing_key_missing", Reject::Conflict
         => format!("member {member} lacks the cluster's sealing key. Each server needs the same file as its --sealing-key; \
                     see `cairn cluster status`, and docs/reference/secrets.md#the-sealing-key");
+    RouteTaken { route: String, job: String } = "route_taken", Reject::Conflict
+        => format!("{route} is routed to job {job}; first deploy that job without it, or delete the job");
+    DomainNotGranted { domain: String, namespace: String } = "domain_not_granted", Reject::Conflict
+        => format!("namespace {namespace} may not serve {domain}; root can allow it: cairn route grant {domain} {namespace}");
+    GrantNotFound { domain: &'a str, namespace: &'a str } = "grant_not_found", Reject::NotFound
+        => format!("a grant of {domain} to namespace {namespace}");
+    OrderNotFound { host: &'a str } = "order_not_found", Reject::NotFound
+        => format!("a route for {host} whose certificate the cluster orders");
+    TooManyRoutes { count: u64, limit: u64 } = "too_many_routes", Reject::Conflict
+        => format!("the cluster would have {count} routes; at most {limit}");
+    ProxyNeedsRoot { job: &'a str } = "proxy_needs_root", Reject::Conflict
+        => format!("only root may deploy {job}, because it gets the keys of all sites");
+    NoCertificate { secret: String } = "no_certificate", Reject::Conflict
+        => format!("a route needs a certificate chain and its key in the secret {secret}, in PEM and UTF-8: \
+                    cat fullchain.pem privkey.pem | cairn secret set {secret}");
+    BadCertificate { secret: String, why: String } = "bad_certificate", Reject::Conflict
+        => format!("a route needs a certificate chain and its key in the secret {secret}, but {why}");
+    WrongCertificate { secret: String, host: String, names: String } = "wrong_certificate", Reject::Conflict
+        => format!("a route needs a certificate for {host} in the secret {secret}, and this one is for {names}");
+    CertificateExpired { secret: String } = "certificate_expired", Reject::Conflict
+        => format!("a route needs a valid certificate in the secret {secret}, and this one has expired");
+    CertificateTooEarly { secret: String } = "certificate_too_early", Reject::Conflict
+        => format!("a route needs a valid certificate in the secret {secret}, and this one is not valid yet");
+    PortTaken { port: u64, job: String } = "port_taken", Reject::Conflict
+        => format!("job {job} has port {port}, and a port that is open on every worker belongs to one job");
+    TooManyForwards { limit: u64 } = "too_many_forwards", Reject::Conflict
+        => format!("at most {limit} ports can be open on every worker");
     VolumeNotFound { owner: &'a str } = "volume_not_found", Reject::NotFound => format!("the volume of {owner}");
     NoBackupPolicy { job: &'a str } = "no_backup_policy", Reject::Conflict
         => format!("there is no job {job} with the key `backup`; deploy one, or give its file to a list or a restore with --file");
@@ -80,6 +107,13 @@ pub(crate) enum Refusal<'a> {
     Coded(RefusalDetail<'a>),
     /// It has no text, or a frozen one.
     Plain(Reject),
+}
+
+impl RefusalDetail<'_> {
+    /// The refusal in words, for an answer that is not stored.
+    pub(crate) fn reject(&self) -> Reject {
+        self.class()(self.text())
+    }
 }
 
 impl<'a> From<RefusalDetail<'a>> for Refusal<'a> {

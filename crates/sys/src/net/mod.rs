@@ -6,7 +6,7 @@ mod http2;
 mod issuing;
 mod listener;
 pub(crate) mod tls;
-mod web;
+pub(crate) mod web;
 
 use std::io;
 use std::net::SocketAddr;

@@ -20,7 +20,7 @@ use super::{CONNECT_TIMEOUT, KEEPALIVE};
 const IDLE_HTTP1: Duration = Duration::from_secs(3);
 
 /// A server's certificate must be from an authority of the operating system, or from one of `authorities` in PEM.
-pub(super) fn channel(url: &http::Uri, is_http1: bool, authorities: &str) -> Channel {
+pub fn channel(url: &http::Uri, is_http1: bool, authorities: &str) -> Channel {
     static SYSTEM: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
     let mut roots = RootCertStore::empty();
     if url.scheme_str() == Some("https") {

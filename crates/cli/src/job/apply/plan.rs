@@ -138,6 +138,7 @@ pub(super) fn read(apply: &Apply, connection: &Connection) -> Result<Files, Fail
             Ok(None) => {}
         }
     }
+    errors.extend(crate::route::conflict(files.values().map(|(_, local)| &local.draft.spec)));
     refuse_any(&errors)?;
     apply.vars.check_used(files.values().map(|(_, local)| local))?;
     Ok(files)

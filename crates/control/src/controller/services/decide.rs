@@ -14,6 +14,7 @@ use cairn_state::{format, job, publish, restore, service, task, volume, worker};
 
 use super::failure::Failure;
 use super::fit::Room;
+use super::homes::Homes;
 use super::place::{Progress, fence};
 use super::prepare::Preparations;
 use super::view::{Seen, ServiceView, Version};
@@ -30,8 +31,15 @@ const KEYS_PERIOD: Duration = Duration::from_secs(10);
 pub(super) fn decide(view: &ServiceView<'_>) -> Result<(ChangeInstances, ClusterTime), Fault> {
     let change = ChangeInstances { job: view.job.name.clone(), seen: view.job.changes, ..Default::default() };
     let preparations = Preparations::new(view);
-    let mut decision =
-        Decision { view, change, preparations, next: ClusterTime(u64::MAX), blocked: None, halted: None };
+    let mut decision = Decision {
+        view,
+        change,
+        preparations,
+        homes: Homes::read(view),
+        next: ClusterTime(u64::MAX),
+        blocked: None,
+        halted: None,
+    };
     view.instances.iter().for_each(|seen| decision.tend(seen));
     if view.phase != Phase::Stopped {
         decision.reconcile()?;
@@ -56,7 +64,8 @@ pub(super) fn decide(view: &ServiceView<'_>) -> Result<(ChangeInstances, Cluster
     let halted = decision.halted.filter(|_| view.cluster.head.format >= format::RELEASES);
     let [blocked, halted] =
         [decision.blocked, halted].map(|why| task::cut(&why.unwrap_or_default(), EXIT_MESSAGE_BYTES_MAX).into());
-    let status = ServiceStatus { wanted, blocked, halted };
+    let status =
+        ServiceStatus { wanted, blocked, halted, homes: decision.homes.all, returns_to: decision.homes.returns_to };
     if view.cluster.has_rollouts() && status != view.job.status.clone().unwrap_or_default() {
         decision.change.status = Some(status);
     }
@@ -67,6 +76,7 @@ pub(super) struct Decision<'a> {
     pub(super) view: &'a ServiceView<'a>,
     pub(super) change: ChangeInstances,
     pub(super) preparations: Preparations<'a>,
+    homes: Homes,
     next: ClusterTime,
     /// Why the first instance that cannot be replaced stays.
     pub(super) blocked: Option<String>,
@@ -182,9 +192,14 @@ impl<'a> Decision<'a> {
         }
         if !is_complete || !moves.is_empty() || view.awaits_dependency {
             self.next = self.next.min(view.cluster.now + UNSETTLED_PERIOD);
-        } else if view.job.rebalance_up_to > 0 && quota > 0 && progress.unhealthy == 0 && self.change.retire.is_empty()
-        {
-            rebalance::choose(view, &mut self.change)?;
+        } else if quota > 0 && progress.unhealthy == 0 && self.change.retire.is_empty() {
+            self.homes.settle(view, &mut self.change)?;
+            if self.homes.is_waiting(view) {
+                self.next = self.next.min(view.cluster.now + UNSETTLED_PERIOD);
+            }
+            if view.job.rebalance_up_to > 0 && self.change.misplaced.is_empty() {
+                rebalance::choose(view, &mut self.change)?;
+            }
         }
         // Those that serve nothing go first, and then those that may yet fail, the youngest first.
         moves.sort_by_key(|one| {

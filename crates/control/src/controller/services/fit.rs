@@ -134,6 +134,14 @@ impl<'a> Room<'a> {
         Ok(true)
     }
 
+    /// Whether `new` would replace `old` on the worker `home`, if it were expected there.
+    pub(super) fn would_choose(&mut self, old: &Seen, new: &Task, home: u64) -> Result<bool, Fault> {
+        let new = &mut self.successor(new)?;
+        new.instance.iter_mut().for_each(|instance| instance.follows_on = home);
+        let scene = without(&self.scene, Some(old).filter(|_| service::is_single(new)));
+        Ok(self.lacks(new)?.is_none() && scene.best(new).is_some_and(|best| best.worker == home))
+    }
+
     /// Finds out how `new` can replace `old`, and counts its room as taken if it can.
     pub(super) fn replace(&mut self, old: &Seen, new: &Task) -> Result<Way, Fault> {
         if let Some(why) = self.lacks(new)? {

@@ -12,6 +12,7 @@
 //! | `failure` | when an update has failed, and whether its version is at fault |
 //! | `deployments` | which instances of a deployment are asked for their services, and which stay for their runs |
 //! | `fit` | whether and where a successor can run |
+//! | `homes` | which instances return to the workers that had their fixed ports |
 //! | `prepare` | which workers fetch a package before an instance is stopped |
 //! | `rebalance` | which instances move to a better worker |
 
@@ -19,6 +20,7 @@ mod decide;
 mod deployments;
 mod failure;
 mod fit;
+mod homes;
 mod place;
 mod prepare;
 mod rebalance;
@@ -165,7 +167,9 @@ impl Services {
             self.discoveries.extend(view.discovery()?.map(|discovery| (job.name.clone(), discovery)));
             let is_settled =
                 change == ChangeInstances { job: job.name.clone(), seen: job.changes, ..Default::default() };
-            let workers = (!view.is_on_all_workers()).then(|| view.instances.iter().map(|seen| seen.worker).collect());
+            let homes = job.status.iter().flat_map(|status| &status.homes).map(|home| home.worker);
+            let workers = view.instances.iter().map(|seen| seen.worker).chain(homes);
+            let workers = (!view.is_on_all_workers()).then(|| workers.collect());
             due.extend((!is_settled).then(|| command::plain(ROOT, Kind::ChangeInstances(change))));
             self.known.insert(job.name.clone(), Known { job, is_settled, workers, next, pass: self.passes });
         }

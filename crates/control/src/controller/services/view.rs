@@ -48,7 +48,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Of any worker, a removed one included.
-    fn condition(&self, id: u64) -> Option<Condition> {
+    pub(super) fn condition(&self, id: u64) -> Option<Condition> {
         let member = self.worker(id);
         Some(condition(member.or_else(|| find(self.removed, id))?, member.is_some(), self.now, self.is_reconnecting))
     }

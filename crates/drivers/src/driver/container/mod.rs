@@ -9,11 +9,13 @@
 //! | `stages` | the processes between the shim and runc, whose namespaces take everything with them |
 //! | `mounts` | the overlay and the other mounts in those namespaces |
 //! | `network` | a container's own network |
+//! | `ipv6` | published ports on the worker's IPv6 addresses |
 //! | `resolver` | the name server in that network |
 //! | `config` | runc's `config.json` |
 
 mod config;
 mod ids;
+mod ipv6;
 mod layers;
 mod mounts;
 pub(crate) mod network;
@@ -39,6 +41,7 @@ use self::network::Network;
 use super::{Attempt, Configured, Driver, Machine, Mount, Owners, Share, find_program};
 use crate::attempt::SCRATCH;
 use crate::shim::cgroup::GROUP;
+use crate::shim::proxy;
 use crate::storage::archive::tree::{Files, copy};
 use crate::storage::prepared::Recipe;
 use crate::storage::removal::remove_all;
@@ -227,14 +230,18 @@ impl Driver for Container {
         }
         let account = Account::find(&root, &image.user, ids)?;
         let owner = on_worker(&account);
+        // The proxy takes its sockets only if it knows its own process id beforehand.
+        let is_proxy = options.proxy.is_some();
+        let of_sockets =
+            proxy::variables(1).into_iter().filter(|_| is_proxy).map(|(name, value)| format!("{name}={value}"));
         let settings = Settings {
             tools: Tools::find()?,
             ids,
             account,
             dir: [&options.dir, &image.dir].into_iter().find(|dir| !dir.is_empty()).map_or("/", |dir| dir).into(),
-            env: image.env,
+            env: image.env.into_iter().chain(of_sockets).collect(),
             mounts: super::mounts(options),
-            without_init: image.without_init,
+            without_init: image.without_init || is_proxy,
             stop_signal: image.stop_signal,
             network: Network::of(request, machine),
             is_read_only: image.is_read_only,
@@ -249,6 +256,11 @@ impl Driver for Container {
     fn adopt_volume(&self, data: &Path, names: &[String], owners: Owners) -> io::Result<()> {
         let mut existing = names.iter().map(|name| data.join(name)).filter(|path| path.exists());
         existing.try_for_each(|path| volumes::hand_over(&path, owners.before.map(|(user, _)| user), owners.next))
+    }
+
+    fn attach(&self, attempt: &Attempt, child: &mut Command) -> io::Result<Option<Box<dyn super::Hypervisor>>> {
+        attempt.settings::<Settings>()?.network.iter().try_for_each(Network::serve_ipv6)?;
+        super::process::attach_input(attempt, child).map(|()| None)
     }
 
     fn creates_volume(&self, attempt: &Attempt, name: &str) -> bool {

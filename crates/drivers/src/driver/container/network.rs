@@ -41,6 +41,9 @@ pub(super) struct Network {
     /// The service of which it is an instance; empty if it is none.
     service: String,
     ports: Vec<PublishedPort>,
+    /// Pairs of a worker's port that is also open on IPv6, and the container's port behind it.
+    #[serde(default)]
+    ipv6: Vec<(u16, u16)>,
 }
 
 /// Binds a port of the worker without listening. If it `is_shared`, other containers' stages can bind it, too.
@@ -62,7 +65,9 @@ impl Network {
         let (network, interface) = options.network.clone().zip(interface.clone())?;
         let name = namespace::split(&launch.name).1;
         let usual = || format!("{:.63}", name.replace(|it: char| !it.is_ascii_alphanumeric(), "-"));
+        let ipv6 = launch.ports.iter().filter(|(name, _)| options.mapping(name).is_some_and(|it| it.has_ipv6));
         Some(Self {
+            ipv6: ipv6.map(|(name, number)| (*number, options.published(name, *number).1)).collect(),
             directory: directory::path(&machine.directories, interface.id()),
             interface,
             hostname: Some(network.hostname).filter(|it| !it.is_empty()).unwrap_or_else(usual),
@@ -71,6 +76,14 @@ impl Network {
             service: instance_of(name).map_or("", |(job, _)| job).into(),
             ports: launch.ports.iter().map(|(name, number)| options.published(name, *number).0).collect(),
         })
+    }
+
+    /// Runs in the shim, which has the worker's network.
+    pub(super) fn serve_ipv6(&self) -> io::Result<()> {
+        for (outer, inner) in &self.ipv6 {
+            super::ipv6::serve(*outer, self.interface.ip(), *inner, self.directory.clone())?;
+        }
+        Ok(())
     }
 
     /// The names and texts of the container's files in `/etc`.

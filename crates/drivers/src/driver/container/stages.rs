@@ -176,7 +176,9 @@ fn become_runc(parent: i32, path: &Path) -> io::Result<ExitStatus> {
     SigSet::all().thread_unblock()?;
     // `--keep` saves the time for a clean-up that the namespaces make needless.
     let mut command = runc(path);
-    command.args(["run", "--keep", "--no-new-keyring", "--bundle", BUNDLE, "--pid-file"]);
+    // Only the proxy's shim sets this variable: the stages get none of the task's.
+    command.arg("run").args(std::env::var("LISTEN_FDS").map(|count| format!("--preserve-fds={count}")));
+    command.args(["--keep", "--no-new-keyring", "--bundle", BUNDLE, "--pid-file"]);
     Err(during("start runc")(command.arg(Path::new(BUNDLE).join(STARTED)).arg(ID).exec()))
 }
 

@@ -79,7 +79,7 @@ pub(in crate::rules) fn check(options: &TaskOptions) -> Result<(), Reject> {
             );
         }
     }
-    for (at, PortMapping { name, container, address, .. }) in ports.iter().enumerate() {
+    for (at, mapping @ PortMapping { name, container, address, .. }) in ports.iter().enumerate() {
         if options.ports.iter().all(|port| port.name != *name) || ports[..at].iter().any(|it| it.name == *name) {
             return invalid("ports", format!("{}; it is mapped twice, or the task has no such port", quoted(name)));
         }
@@ -88,6 +88,16 @@ pub(in crate::rules) fn check(options: &TaskOptions) -> Result<(), Reject> {
         }
         if !address.is_empty() {
             parse_address("ports", address)?;
+        }
+        let is_fixed = options.ports.iter().any(|port| port.name == *name && port.number > 0);
+        if (mapping.is_everywhere || mapping.has_ipv6) && (!is_fixed || !address.is_empty()) {
+            return invalid(
+                "ports",
+                format!("{}; everywhere and ipv6 need a fixed port without an address", quoted(name)),
+            );
+        }
+        if mapping.has_ipv6 && (mapping.is_udp || mapping.is_everywhere) {
+            return invalid("ports", format!("{}; ipv6 goes with neither UDP nor everywhere", quoted(name)));
         }
     }
     Ok(())

@@ -168,6 +168,9 @@ async fn submitted(request: &Request, vars: String) -> Outcome<Submitted> {
     let replaces = keeps_count.then(|| change::keep_count(&mut spec, &before));
     blobs::check_stored(request, change::new_files(&spec, &before)).await?;
     warnings.extend(change::harms(&spec, &before));
+    if spec.service.as_ref().is_some_and(|service| !service.rule.is_empty()) {
+        warnings.extend(ask!(request, PlanJob(PlanJob { spec: Some(spec.clone()) })).warnings);
+    }
     Ok(Submitted { spec: change::as_stored(spec, &before), before, replaces, warnings })
 }
 
@@ -385,8 +388,10 @@ pub(super) struct Put {
 
 pub(super) async fn put(request: Request, asked: Put) -> Outcome<Awaited> {
     admit(&request, asked.wait).await?;
-    let Submitted { spec, before, replaces, warnings } = submitted(&request, asked.var).await?;
+    let Submitted { spec, before, replaces, mut warnings } = submitted(&request, asked.var).await?;
     let Awaited(status, reply) = store(&request, spec, &before, asked.replaces.or(replaces), asked.wait).await?;
+    // The job is stored, whether or not this advice can be given.
+    warnings.extend(stored(&request, false).await.map(|after| after.warnings).unwrap_or_default());
     Ok(Awaited(status, Changed { warnings, ..reply }))
 }
 

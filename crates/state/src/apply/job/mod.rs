@@ -185,6 +185,7 @@ pub(crate) fn add_version(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec, 
         JobVersion { version: job.version, spec: Some(spec.clone()), put_ms, why: why.into(), ..JobVersion::default() };
     JOB_VERSIONS.put(&mut apply.rows, JobKey { job: &job.name, number: job.version }, &row)?;
     containers::on_version(apply, spec)?;
+    super::route::on_version(apply, job)?;
     let mut in_use: Vec<u64> = live(&apply.rows, &job.name)?.iter().map(|run| run.version).collect();
     in_use.push(job.good_version);
     in_use.extend(job.deployments.iter().map(|deployment| deployment.version));
@@ -220,6 +221,7 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     service::forget_all(apply, &job.name)?;
     allocation::leave(apply, &job.name, &spec(&apply.rows, job)?)?;
     containers::on_removed(apply, &job.name)?;
+    super::route::on_removed(apply, &job.name)?;
     jobs::on_removed(apply, job)?;
     if job.hook > 0 {
         task::forget(apply, TaskId(job.hook))?;
@@ -259,6 +261,7 @@ pub(crate) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v
     job.asked_ms = 0;
     save::job(apply, &job)?;
     volume::update_reserves(apply, &job)?;
+    publish::on_stopped(apply, &job)?;
     let runs = live(&apply.rows, &job.name)?;
     for run in &runs {
         runs::stop(apply, &job.name, run)?;

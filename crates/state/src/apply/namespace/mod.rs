@@ -93,6 +93,7 @@ pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Rej
         NAMESPACE_ROWS.remove(&mut apply.rows, name)?;
         blobs::forget(apply, name)?;
         secret::on_namespace_deleted(apply, name)?;
+        super::route::on_namespace_deleted(apply, name)?;
         containers::on_namespace_deleted(apply, name)?;
         return auth::forget_namespace(apply, name).map(Ok);
     };

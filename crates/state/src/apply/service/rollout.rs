@@ -155,6 +155,7 @@ pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fau
     let options = Some(TaskOptions {
         ports,
         health: None,
+        proxy: None,
         volumes: Vec::new(),
         volumes_of: String::new(),
         package,
@@ -223,6 +224,7 @@ pub(super) fn mark_good(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Faul
     reserve::release(apply, job)?;
     crate::apply::volume::guards::on_good(apply, job)?;
     job.good_version = job.version;
+    crate::apply::route::on_version(apply, job)?;
     jobs::on_good(apply, job)?;
     job.changes += 1;
     save::job(apply, job)?;

@@ -84,7 +84,7 @@ pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
         preparations,
         interface,
         next_ms,
-        is_held: false,
+        ..v1::GetJobReply::default()
     })
 }
 

@@ -7,7 +7,7 @@ use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::control_job::Verb;
 use cairn_model::proto::v1::health_check::Way;
 use cairn_model::proto::v1::{
-    Head, JobSpec, Namespace, NamespacePermission, Package, TaskOptions, TaskSpec, change_secret,
+    Head, JobSpec, Namespace, NamespacePermission, Package, TaskOptions, TaskSpec, change_routes, change_secret,
 };
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::backup;
@@ -80,6 +80,9 @@ impl<R: Read> Deployer<'_, R> {
             }
             Kind::ChangeSecret(it) if it.verb() == change_secret::Verb::Reseal => Ok(self.rights.all()?),
             Kind::ChangeSecret(it) => self.namespace(&it.name).map(drop),
+            Kind::ChangeRoutes(it) if !matches!(it.change, Some(change_routes::Change::Retry(_))) => {
+                Ok(self.rights.all()?)
+            }
             Kind::RunBackup(request) => self.backup(request),
             Kind::StopJob(stop) => self.may_deploy(Some(&stop.name)),
             Kind::OrderVolume(order) => self.may_deploy(Some(&order.job)),

@@ -44,7 +44,12 @@ pub fn peers(rows: &View, own: NodeId) -> Result<NetworkPeers, Fault> {
         services.extend(containers::directory(&network));
         for (worker, guests) in by_worker {
             let member = member::find(rows, worker)?.filter(|member| member.role() != MemberRole::Removed);
-            peers.extend(member.map(|member| NetworkPeer { network_id: network.id, node: member.address, guests }));
+            peers.extend(member.map(|member| NetworkPeer {
+                network_id: network.id,
+                node: member.address,
+                guests,
+                worker: worker.0,
+            }));
         }
     }
     Ok(NetworkPeers {

@@ -1,7 +1,7 @@
 //! Derives the task of an instance from a version of its service.
 
 use cairn_model::error::Fault;
-use cairn_model::proto::v1::{Instance, Job, JobSpec, Task, TaskOptions, TaskSpec};
+use cairn_model::proto::v1::{HealthCheck, Instance, Job, JobSpec, Task, TaskOptions, TaskSpec, health_check};
 use cairn_model::rules::service::{owns_volume, program_of, volume_names};
 use cairn_model::table::Read;
 
@@ -16,6 +16,9 @@ pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, plac
     let task = TaskSpec { name: format!("{}/{place}", job.name), ..step.task.unwrap_or_default() };
     // An instance with a volume is never replaced on another worker, so it needs no lease to be the only one.
     let mut options = TaskOptions { lasts: !service.exclusive || has_volumes, ..step.options.unwrap_or_default() };
+    if options.health.is_none() {
+        options.health = check_of_route(spec, &options);
+    }
     let (volume, home) = match has_volumes {
         true if owns_volume(spec, place) => {
             options.volumes_of.clear();
@@ -42,7 +45,41 @@ pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, plac
             instance.follows_on = worker.unwrap_or(0);
         }
     }
+    if let Some(home) = awaited_home(rows, job, place)?
+        && let Some(instance) = &mut task.instance
+    {
+        instance.follows_on = home;
+    }
     Ok(task)
+}
+
+/// Without a check, an instance would get its route's requests before it listens. This one restarts nothing.
+fn check_of_route(spec: &JobSpec, options: &TaskOptions) -> Option<HealthCheck> {
+    // Outside a private network, QEMU accepts every connection itself.
+    if options.guest.as_ref().is_some_and(|guest| guest.network.is_empty()) {
+        return None;
+    }
+    let port = cairn_model::rules::route::of(spec).first()?.port.clone();
+    Some(HealthCheck {
+        port,
+        way: Some(health_check::Way::Tcp(true)),
+        restart_after_ms: Some(0),
+        ..HealthCheck::default()
+    })
+}
+
+/// The worker to which the next instance of a place brings the job's fixed ports back.
+fn awaited_home(rows: &impl Read, job: &Job, place: u32) -> Result<Option<u64>, Fault> {
+    let Some(status) = job.status.as_ref().filter(|it| it.homes.iter().any(|home| home.is_awaited)) else {
+        return Ok(None);
+    };
+    let mut live = in_place(rows, &job.name, place)?;
+    live.retain(|old| !task::is_ended(old) && !old.stop_wanted);
+    if live.is_empty() {
+        return Ok(status.homes.get(place as usize).filter(|home| home.is_awaited).map(|home| home.worker));
+    }
+    let is_moving = live.iter().flat_map(|old| &old.instance).any(|it| it.is_misplaced && it.retired_ms == 0);
+    Ok((is_moving && status.returns_to > 0).then_some(status.returns_to))
 }
 
 /// What every instance of a version asks of its worker.

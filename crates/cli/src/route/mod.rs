@@ -1,0 +1,207 @@
+//! `cairn route`, and what a deploy says about reaching its service.
+
+pub(crate) mod proxy;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_jobs::status::newest;
+use cairn_model::proto::v1::change_routes::Change;
+use cairn_model::proto::v1::route_status::Tls;
+use cairn_model::proto::v1::{DomainGrant, GetJobReply, JobSpec, ListRoutesReply, RouteStatus};
+use cairn_model::rules::namespace;
+use cairn_model::rules::route::{claims, is_within, port_claims};
+use cairn_sdk::client::Client;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use crate::units::time_text;
+use crate::{Connection, Failure, Output, output};
+
+/// How long other workers take to learn of a healthy instance or a certificate, and to report a broken path.
+const PROPAGATION: Duration = Duration::from_secs(2);
+const POLL: Duration = Duration::from_millis(500);
+/// A command waits at most this many polls for a probe or a first certificate.
+const POLLS_MAX: u32 = 60;
+
+/// The commands for routes.
+#[derive(Subcommand)]
+pub enum RouteCommand {
+    /// List the routes with their jobs, healthy instances and certificates
+    List,
+    /// List the domains that are granted to namespaces
+    Grants,
+    /// Let a namespace route a domain and all names below it; other namespaces then cannot
+    Grant(Grant),
+    /// Take a domain from a namespace; its present routes stay
+    Revoke(Grant),
+    /// Try to get a host's certificate now, and wait for the result
+    ///
+    /// A host gets at most four attempts in 65 minutes, and none while its CA has asked for a pause.
+    Retry {
+        /// Host name of a route
+        host: String,
+    },
+}
+
+/// A domain and a namespace.
+#[derive(Args)]
+pub struct Grant {
+    /// Domain, such as shop.example.org
+    domain: String,
+    /// Name of the namespace
+    #[arg(value_name = "NAMESPACE")]
+    to: String,
+}
+
+impl RouteCommand {
+    /// Returns the exit status.
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
+        let client = connection.client()?;
+        match self {
+            Self::List => list(&client.list_routes().await?, connection.output),
+            Self::Grants => {
+                let grants = client.list_routes().await?.grants;
+                let rows = Vec::from_iter(grants.iter().map(|it| vec![&it.domain, &it.namespace]));
+                match connection.output {
+                    Output::Json => output::json(&grants.iter().map(grant_json).collect()),
+                    output => output::table(output, &["DOMAIN", "NAMESPACE"], &rows),
+                }
+            }
+            Self::Grant(grant) => grant.change(&client.in_namespace(""), true, connection.output).await?,
+            Self::Revoke(grant) => grant.change(&client.in_namespace(""), false, connection.output).await?,
+            Self::Retry { host } => {
+                return retry(&client.in_namespace(""), &host.to_ascii_lowercase(), connection.output).await;
+            }
+        }
+        Ok(0)
+    }
+}
+
+fn grant_json(grant: &DomainGrant) -> Value {
+    json!({ "domain": grant.domain, "namespace": grant.namespace })
+}
+
+impl Grant {
+    async fn change(&self, client: &Client, is_granted: bool, output: Output) -> Result<(), Failure> {
+        let grant = DomainGrant { domain: self.domain.to_ascii_lowercase(), namespace: self.to.clone() };
+        client
+            .change_routes(if is_granted { Change::Grant(grant.clone()) } else { Change::Revoke(grant.clone()) })
+            .await?;
+        let DomainGrant { domain, namespace } = &grant;
+        let verb = if is_granted { "granted to" } else { "taken from" };
+        let words = format_args!("{domain} is {verb} namespace {namespace}");
+        output::told(output, &grant_json(&grant), &[domain, namespace], words);
+        for claim in client.list_routes().await?.routes.into_iter().flat_map(|route| route.claim) {
+            if is_within(&claim.host, domain) && (namespace::of(&claim.job) == namespace) != is_granted {
+                tell!("warning: job {} keeps its route for {}", claim.job, claim.name());
+            }
+        }
+        Ok(())
+    }
+}
+
+fn route_json(route: &RouteStatus) -> Value {
+    let claim = route.claim.clone().unwrap_or_default();
+    json!({
+        "url": route.url,
+        "host": claim.host,
+        "path": claim.path,
+        "job": claim.job,
+        "healthy": route.healthy,
+        "wanted": route.wanted,
+        "certificate": source(route),
+        "expires_ms": (route.expires_ms > 0).then_some(route.expires_ms),
+        "problem": (!route.problem.is_empty()).then_some(&route.problem),
+    })
+}
+
+fn source(route: &RouteStatus) -> &'static str {
+    match route.tls() {
+        Tls::None => "none",
+        Tls::Acme => "acme",
+        Tls::Own => "own",
+    }
+}
+
+fn list(reply: &ListRoutesReply, output: Output) {
+    let row = |route: &RouteStatus| {
+        let expiry = match route.expires_ms {
+            0 if route.tls() == Tls::None => "-".into(),
+            0 => "missing".into(),
+            millis => time_text(millis),
+        };
+        let job = route.claim.clone().unwrap_or_default().job;
+        vec![route.url.clone(), job, format!("{} of {}", route.healthy, route.wanted), source(route).into(), expiry]
+    };
+    if output == Output::Json {
+        output::json(&reply.routes.iter().map(route_json).collect());
+    } else {
+        let rows = Vec::from_iter(reply.routes.iter().map(row));
+        output::table(output, &["URL", "JOB", "HEALTHY", "CERTIFICATE", "EXPIRES"], &rows);
+    }
+    if reply.proxies == 0 && !reply.routes.is_empty() {
+        tell!("warning: no proxy is running, so no route is served; see: cairn proxy enable --help");
+    }
+    for problem in BTreeSet::from_iter(reply.routes.iter().map(|route| &route.problem).filter(|it| !it.is_empty())) {
+        tell!("warning: {}", output::one_line(problem));
+    }
+}
+
+async fn retry(client: &Client, host: &str, output: Output) -> Result<i32, Failure> {
+    client.change_routes(Change::Retry(host.into())).await?;
+    let mut reply = ListRoutesReply::default();
+    for _ in 0..POLLS_MAX {
+        reply = client.list_routes().await?;
+        reply.routes.retain(|route| route.claim.as_ref().is_some_and(|claim| claim.host == host && claim.is_ordered()));
+        if !reply.routes.iter().any(|route| route.is_ordering) {
+            break;
+        }
+        client.pause(POLL).await;
+    }
+    list(&reply, output);
+    Ok(reply.routes.iter().any(|route| route.expires_ms == 0 || !route.problem.is_empty()).into())
+}
+
+/// Names a route that two jobs have which are to be deployed together. The cluster would refuse only the second.
+pub(crate) fn conflict<'a>(specs: impl Iterator<Item = &'a JobSpec>) -> Option<String> {
+    let mut owners = BTreeMap::new();
+    specs.flat_map(claims).find_map(|claim| {
+        let other = owners.insert(claim.name(), claim.job.clone()).filter(|other| *other != claim.job)?;
+        Some(format!("the jobs {other} and {} both have the route {}", claim.job, claim.name()))
+    })
+}
+
+/// Prints where a service is served, and what keeps clients from it.
+pub(crate) fn describe(reply: &GetJobReply, prefix: &str) {
+    for route in &reply.routes {
+        let state =
+            if route.is_ordering && route.expires_ms == 0 { ", whose certificate is being ordered" } else { "" };
+        tell!("{prefix}route: {}{state}", route.url);
+    }
+    for warning in &reply.warnings {
+        tell!("warning: {prefix}{}", output::one_line(warning));
+    }
+}
+
+/// Waits a little until it is known whether clients reach a service that has just become healthy, and prints that.
+pub(crate) async fn confirm(client: &Client, name: &str, mut reply: GetJobReply, prefix: &str) {
+    let awaits_certificate = |reply: &GetJobReply| reply.routes.iter().any(|it| it.is_ordering && it.expires_ms == 0);
+    let was_awaiting = awaits_certificate(&reply);
+    let mut pause = PROPAGATION;
+    let mut is_open = reply.is_probing || !reply.routes.is_empty() || !port_claims(&newest(&reply)).is_empty();
+    for _ in 0..POLLS_MAX {
+        if !is_open {
+            break;
+        }
+        client.pause(std::mem::replace(&mut pause, POLL)).await;
+        // The deploy has succeeded, whether or not this advice can be given.
+        let Ok(newer) = client.get_job(name).await else { break };
+        reply = newer;
+        is_open = reply.is_probing || awaits_certificate(&reply);
+    }
+    if was_awaiting {
+        client.pause(PROPAGATION).await;
+    }
+    describe(&reply, prefix);
+}
