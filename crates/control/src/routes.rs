@@ -238,11 +238,12 @@ pub fn add_reachability(head: &Head, rows: &View, reply: &mut GetJobReply) -> Re
         entrances = workers_of(&service::instances(rows, PROXY_JOB)?);
     }
     let forwarded = cairn_model::rules::route::port_claims(spec);
-    if !forwarded.is_empty() {
-        entrances.extend(worker::of_members(rows)?.iter().filter(|it| !it.path_faults.is_empty()).map(|it| it.id));
-    }
-
     let is_guest = options.network.is_some() || options.guest.as_ref().is_some_and(|guest| !guest.network.is_empty());
+    // A tunnel that is closed one way is reported only by the worker at its other end.
+    let mut reporters = &own | &entrances;
+    if is_guest || !forwarded.is_empty() {
+        reporters.extend(worker::of_members(rows)?.iter().filter(|it| !it.path_faults.is_empty()).map(|it| it.id));
+    }
     let has_port = |target: &str| {
         let number = target.rsplit(':').next().and_then(|number| number.parse().ok());
         reply.instances.iter().flat_map(route::ports).any(|port| Some(port.number) == number)
@@ -252,15 +253,16 @@ pub fn add_reachability(head: &Head, rows: &View, reply: &mut GetJobReply) -> Re
         let could_have_it = port.number > 0 && mapping.address.is_empty() && !mapping.is_udp && !mapping.is_everywhere;
         options.network.is_some() && could_have_it && !mapping.has_ipv6
     });
-    for id in own.union(&entrances) {
+    for id in &reporters {
         let worker =
             worker::find(rows, NodeId(*id))?.filter(|it| it.status() != WorkerStatus::Offline).unwrap_or_default();
         for fault in &worker.path_faults {
             let is_needed = match fault.kind() {
                 Kind::Address => own.contains(id) && (is_guest || !options.ports.is_empty()),
-                Kind::GuestsDropped | Kind::Tunnel => own.contains(id) && is_guest,
+                Kind::GuestsDropped => own.contains(id) && is_guest,
+                Kind::Tunnel => (own.contains(id) || own.contains(&fault.peer)) && is_guest,
                 Kind::ForwardsDropped => !forwarded.is_empty(),
-                Kind::NotForwarded => has_port(&fault.target),
+                Kind::NotForwarded => !forwarded.is_empty() && has_port(&fault.target),
                 Kind::PortClosed => options.proxy.is_some() || !reply.routes.is_empty(),
                 Kind::Backend => options.proxy.is_some() || own.contains(&fault.peer) && has_port(&fault.target),
                 Kind::HasIpv6 | Kind::Unspecified => false,
