@@ -6,8 +6,8 @@ pub const ROUTES_MAX: usize = 250;
 pub const JOB_ROUTES_MAX: usize = 50;
 /// The path of a route.
 pub const ROUTE_PATH_BYTES_MAX: usize = 200;
-/// The instances of one route that a proxy calls.
-pub const ROUTE_BACKENDS_MAX: usize = 100;
+/// The addresses of one route's instances, encoded. The largest service fits if no address is longer than IPv6's.
+pub const ROUTE_BACKENDS_BYTES_MAX: usize = 36 * 1024;
 /// Grants of domains.
 pub const DOMAIN_GRANTS_MAX: usize = 1_000;
 /// Ports that are open on every worker.
@@ -25,5 +25,5 @@ pub const PROBED_PATHS_MAX: usize = 64;
 
 // Each host has up to two secrets, and the account has one.
 const _: () = assert!((2 * CERTIFICATES_MAX as u64) < super::NAMESPACE_SECRETS_MAX && ROUTES_MAX < CERTIFICATES_MAX);
-// A proxy gets all routes in one message. An address has under 300 bytes.
-const _: () = assert!(ROUTES_MAX * (CERTIFICATE_BYTES_MAX + ROUTE_BACKENDS_MAX * 300) < super::MESSAGE_BYTES_MAX);
+// A proxy gets all routes in one message.
+const _: () = assert!(ROUTES_MAX * (CERTIFICATE_BYTES_MAX + ROUTE_BACKENDS_BYTES_MAX) < super::MESSAGE_BYTES_MAX);

@@ -7,7 +7,7 @@ pub(crate) mod permit;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_model::error::Fault;
-use cairn_model::limits::ROUTE_BACKENDS_MAX;
+use cairn_model::limits::ROUTE_BACKENDS_BYTES_MAX;
 use cairn_model::proto::v1::health_check::Way;
 use cairn_model::proto::v1::{
     AcmeAccount, Backend, CertificateFacts, CertificateOrder, DomainGrant, ForwardedPort, Head, HealthCheck, Job,
@@ -80,7 +80,7 @@ fn published(head: &Head, rows: &impl Read, name: &str) -> Result<Vec<Task>, Fau
     let place = |task: &Task| task.instance.as_ref().map(|instance| instance.place);
     let instances = service::instances(rows, name)?;
     let places = instances.chunk_by(|one, other| place(one) == place(other));
-    Ok(places.filter_map(|tasks| publish::best(head, &job, tasks.iter())).take(ROUTE_BACKENDS_MAX).cloned().collect())
+    Ok(places.filter_map(|tasks| publish::best(head, &job, tasks.iter())).cloned().collect())
 }
 
 /// The ports of a task's running attempt.
@@ -92,6 +92,14 @@ fn backend(rows: &impl Read, task: &Task, port: &Port) -> Result<Option<Backend>
     let worker = task::current(task).map_or(0, |attempt| attempt.worker);
     let url = publish::url(rows, task, &port.name)?;
     Ok(url.map(|url| Backend { address: url.trim_start_matches("http://").into(), worker }))
+}
+
+fn truncate(backends: &mut Vec<Backend>) {
+    let mut bytes = 0;
+    backends.retain(|backend| {
+        bytes += prost::Message::encoded_len(backend) + 3;
+        bytes <= ROUTE_BACKENDS_BYTES_MAX
+    });
 }
 
 /// The path and the timeout of a task's health check, if that calls this port by HTTP.
@@ -119,6 +127,7 @@ pub fn table(head: &Head, rows: &impl Read) -> Result<RoutingTable, Fault> {
                     checks.push(http_check(task, port));
                 }
             }
+            truncate(&mut target.backends);
             // During an update, the instances may differ in their checks.
             checks.dedup();
             if let [Some((path, timeout_ms))] = checks[..] {
@@ -144,7 +153,8 @@ pub fn forwards(head: &Head, rows: &impl Read) -> Result<Vec<(ForwardedPort, BTr
         if !backends.is_empty() {
             let instances = service::instances(rows, &claim.job)?;
             let holders = instances.iter().filter_map(task::current).map(|attempt| attempt.worker).collect();
-            let backends = backends.into_values().collect();
+            let mut backends = backends.into_values().collect();
+            truncate(&mut backends);
             forwards.push((
                 ForwardedPort { number: claim.number, is_udp: claim.is_udp, backends, is_held: false },
                 holders,
