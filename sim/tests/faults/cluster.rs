@@ -210,10 +210,11 @@ fn the_disk_of_a_host_that_recovers_goes_again() {
         let fault = Fault::Recovery { node, cut: KEPT, operations, down };
         through(&Plan::quiet(3), fault, true, |cluster| ups::<3>(cluster)[1])
     };
-    // Opening the databases takes between 40 and 50 operations and no time, so the two outages look like one.
+    // Opening the databases takes more than 20 operations and no time, so the two outages look like one.
     let early = cut_after(20);
     assert!(matches!(early[..], [(false, off), (true, _)] if off.abs_diff(2 * down) <= 4 * LOOK), "{early:?}");
-    let seen = cut_after(50);
+    // Their number grows with the tables.
+    let seen = (50..300).step_by(10).map(cut_after).find(|seen| seen.len() > 2).expect("the node starts");
     let states: Vec<bool> = seen.iter().map(|(up, _)| *up).collect();
     assert_eq!(states, [false, true, false, true]);
     assert!(

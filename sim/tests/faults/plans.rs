@@ -90,6 +90,18 @@ fn a_leader_that_was_paused_hears_an_earlier_life_last() {
     assert!((0..50).any(is_heard_late));
 }
 
+/// The latency decides whether a command gets between the leader's decision and its entry.
+#[test]
+fn a_session_is_used_while_it_expires() {
+    let marks = |millis| marks_with(&[Fault::LateUse { delay: Duration::from_millis(millis) }]);
+    assert!(
+        (150..200)
+            .step_by(5)
+            .flat_map(marks)
+            .any(|mark| mark == "a session was used, or closed, before its expiry was applied")
+    );
+}
+
 /// Runs a plan with these faults, asserts that it passes, and returns the marks that it hit.
 fn marks_with(faults: &[Fault]) -> Vec<&'static str> {
     let at = Duration::from_secs(2);
@@ -116,10 +128,6 @@ fn what_a_fault_is_for_comes_about() {
         (
             &[Fault::LateWords { node, down, span: Duration::ZERO }],
             &["what a worker had said in another life came late"],
-        ),
-        (
-            &[Fault::LateUse { delay: Duration::from_millis(190) }],
-            &["a session was used, or closed, before its expiry was applied"],
         ),
     ] {
         let met = marks_with(faults);
