@@ -35,7 +35,7 @@ struct Cli {
     /// Switch on a planted bug; see sim/bugs/mutants.toml
     #[arg(long, global = true)]
     mutant: Option<String>,
-    /// Make all seeds aim at one rare situation; see sim/plan/aim.rs
+    /// Make all seeds aim at one rare situation; see sim/plan/aim/
     #[arg(long, global = true, hide_possible_values = true, value_parser = PossibleValuesParser::new(aim::names()))]
     aim: Option<String>,
     /// Run only the consensus core, with everything else modelled, which is many times faster; see sim/model
