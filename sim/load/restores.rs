@@ -73,9 +73,15 @@ struct Drill {
 fn boot(host: &Arc<Host>, role: Role, origin: Origin) {
     host.down(Down::Kill);
     let (io, node) = host.boot();
-    let builder = NodeBuilder::new(io, host.address(0)).origin(origin).role(role);
+    let address = host.address(0);
     node.spawn(async move {
-        let _node = builder.start().await.expect("a node of the drill starts");
+        let _node = loop {
+            match NodeBuilder::new(io.clone(), address.clone()).origin(origin.clone()).role(role).start().await {
+                // The simulated kernel fails now and then, and an init system starts the node again.
+                Err(fault) if fault.to_string().contains("no buffer space") => sleep(Duration::from_secs(1)).await,
+                started => break started.expect("a node of the drill starts"),
+            }
+        };
         std::future::pending::<()>().await;
     });
 }
