@@ -140,6 +140,10 @@ impl Review<'_> {
 
     fn compare_instance(&mut self, name: &str, attempt: &FormerAttempt) -> Result<(), Fault> {
         let row = job::find(self.rows, name)?;
+        // A worker keeps the attempts of a job that was removed before the backup for a while.
+        if row.is_none() && !attempt.is_running && attempt.token <= self.record.last_token {
+            return Ok(());
+        }
         // The operator may have deployed it under the hold, and then stopped it on purpose.
         let is_known = |row: &cairn_model::proto::v1::Job| !row.stopped || row.updated_ms >= self.record.restored_ms;
         let Some(row) = row.filter(|row| is_known(row) || attempt.token <= self.record.last_token) else {
