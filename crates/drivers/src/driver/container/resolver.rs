@@ -151,14 +151,21 @@ fn failure(query: &[u8]) -> Option<Vec<u8>> {
     reply_to(&Packet::parse(query).ok()?, RCODE::ServerFailure).build_bytes_vec().ok()
 }
 
-/// The reply of the first of the worker's name servers that gives one.
+/// The reply of the first of the worker's name servers that neither refuses nor fails, as with the C library.
 async fn forward(query: &[u8], over_tcp: bool) -> Option<Vec<u8>> {
     for server in of_worker("nameserver").iter().filter_map(|it| it.split_whitespace().next()?.parse().ok()) {
-        if let Ok(Ok(reply)) = timeout(SERVER_TIMEOUT, ask(server, query, over_tcp)).await {
+        if let Ok(Ok(reply)) = timeout(SERVER_TIMEOUT, ask(server, query, over_tcp)).await
+            && !is_declined(&reply)
+        {
             return Some(reply);
         }
     }
     failure(query)
+}
+
+fn is_declined(reply: &[u8]) -> bool {
+    let code = simple_dns::header_buffer::rcode;
+    reply.len() < 4 || matches!(code(reply), Ok(RCODE::Refused | RCODE::ServerFailure | RCODE::NotImplemented))
 }
 
 async fn ask(server: IpAddr, query: &[u8], over_tcp: bool) -> io::Result<Vec<u8>> {
