@@ -191,6 +191,7 @@ impl SimLauncher {
         let launch = &request.launch;
         let orders =
             Orders { is_listed: true, deadline: Some(deadline), stop: None, files: Some(files.signalled_hash) };
+        let first_borrowed = Some(&launch.volume).filter(|_| !request.options.volumes_of.is_empty());
         let attempt = AttemptDir {
             launch: launch.clone(),
             orders,
@@ -204,6 +205,7 @@ impl SimLauncher {
             freeze: None,
             frozen_at: None,
             has_capture: request.options.capture.is_some(),
+            borrowed: first_borrowed.into_iter().chain(&request.more_volumes).cloned().collect(),
             backup_result: None,
             exit: None,
         };

@@ -91,6 +91,8 @@ pub(super) struct AttemptDir {
     pub(super) frozen_at: Option<Monotonic>,
     /// It sees a copy of its volume.
     pub(super) has_capture: bool,
+    /// The volumes of other instances that it uses.
+    pub(super) borrowed: Vec<String>,
     /// Whether its [`BackupChild`](super::backup::BackupChild) has succeeded, once that has ended.
     pub(super) backup_result: Option<bool>,
     pub(super) exit: Option<Exit>,
@@ -269,6 +271,15 @@ impl Shim {
     /// Opens the volume, reads what the attempt before has left there, and writes this attempt's token.
     fn use_volume(&self, volumes: &mut BTreeMap<String, Volume>, ledger: &Ledger) -> Result<(), String> {
         let LaunchRequest { launch, placement, .. } = &self.request;
+        for (shared, name) in self.request.options.more_volumes.iter().zip(&self.request.more_volumes) {
+            // No token is this large.
+            let found = volumes.get(name).map_or(u64::MAX, |volume| volume.image.disk);
+            ledger.served().borrowed(
+                &cairn_model::io::Launch { volume: name.clone(), ..launch.clone() },
+                &shared.owner,
+                found,
+            );
+        }
         if !self.request.options.volumes_of.is_empty() {
             let volume = volumes.get(&launch.volume).ok_or("the volume that it uses is missing")?;
             if !self.is_teller() && self.request.options.capture.is_none() {

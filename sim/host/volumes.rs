@@ -104,6 +104,11 @@ impl SimVolumes {
             .any(|attempt| attempt.exit.is_none() && !attempt.has_capture && attempt.launch.volume == name)
     }
 
+    fn is_borrowed(&self, name: &str) -> bool {
+        let attempts = self.attempts.lock().unwrap();
+        attempts.values().any(|attempt| attempt.exit.is_none() && attempt.borrowed.iter().any(|other| other == name))
+    }
+
     fn check_free(&self, name: &str) -> io::Result<()> {
         if self.is_in_use(name) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
     }
@@ -143,6 +148,14 @@ impl Volumes for SimVolumes {
     }
 
     fn update(&self, name: &str, change: &mut dyn FnMut(&mut Manifest) -> bool) -> io::Result<Manifest> {
+        // A borrower holds no lock, so a real worker would begin the copy.
+        if self.is_borrowed(name)
+            && let Some(mut manifest) = self.lock().get(name).map(|volume| volume.manifest.clone())
+            && change(&mut manifest)
+            && manifest.role() == CopyRole::Outgoing
+        {
+            self.ledger.violations.add("no program writes a volume that is being moved", name.to_owned());
+        }
         self.check_free(name)?;
         let (mut volumes, mut rng) = (self.lock(), self.rng.lock().unwrap());
         let volume = volumes.get_mut(name).ok_or_else(not_found)?;

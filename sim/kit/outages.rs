@@ -75,7 +75,7 @@ pub(super) async fn put_service(client: &Client, disconnect_ms: u64) {
     };
     let service = Some(Service { count: 1, exclusive: disconnect_ms > 0, ..Service::default() });
     let spec = Some(JobSpec { name: "web".into(), steps: vec![step], service, ..JobSpec::default() });
-    client.execute(Kind::PutJob(PutJob { spec, replaces: None })).await.unwrap();
+    client.execute(Kind::PutJob(PutJob { spec, ..Default::default() })).await.unwrap();
 }
 
 #[test]

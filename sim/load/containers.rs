@@ -1,4 +1,4 @@
-//! Load: services of containers in a network with few addresses. One has a published port, and two share a volume.
+//! Load: services of containers in a network with few addresses. One has a published port, two have a volume, and one mounts both of those.
 //! `oracle/networks` calls them.
 
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use cairn_model::io::{BoxError, RngStream};
-use cairn_model::proto::v1::control_job;
+use cairn_model::proto::v1::{self, control_job};
 use cairn_model::proto::v1::{ContainerNetwork, NetworkSpec, PortMapping, RevertJob, VolumeOrder, volume_order};
 use cairn_model::rules::{format, publish, task};
 use cairn_sdk::client::{Client, ClientError};
@@ -22,11 +22,13 @@ use crate::run::{Run, Verdict};
 
 const FRONT: &str = "front";
 const STORE: &str = "store";
-/// It uses the volume of [`STORE`].
+const FILES: &str = "files";
+/// It uses the volume of [`STORE`], and perhaps that of [`FILES`].
 const SIDECAR: &str = "sidecar";
-const NAMES: [&str; 3] = [FRONT, STORE, SIDECAR];
+const NAMES: [&str; 4] = [FRONT, STORE, SIDECAR, FILES];
 const NETWORK: &str = "boxes";
 const PORT: u16 = 8_080;
+const ENDS: &str = "sim 3000 0";
 const COMMAND_MAX: Duration = Duration::from_secs(20);
 const SETTLED_MAX: Duration = Duration::from_secs(900);
 const UNBROKEN: &str = "an update breaks neither a name nor a published port";
@@ -39,12 +41,14 @@ enum Verb {
     Stop,
     Delete,
     Move,
+    CancelMove,
+    AllowPath,
     DeleteNetwork,
 }
 
 const VERBS: &[Verb] = {
     use self::Verb::*;
-    &[Put, Put, Put, Put, Put, Put, Restart, Revert, Stop, Delete, Move, DeleteNetwork]
+    &[Put, Put, Put, Put, Put, Put, Restart, Revert, Stop, Delete, Move, Move, CancelMove, AllowPath, DeleteNetwork]
 };
 
 pub(crate) struct Containers;
@@ -95,6 +99,7 @@ async fn put(
     command: &str,
     count: u32,
     rng: &mut RngStream,
+    change: impl FnOnce(&mut v1::Service, &mut v1::TaskOptions, &mut RngStream),
 ) -> Result<String, ClientError> {
     let label = rng.bits().to_string();
     let mut spec = version(name, command, &label);
@@ -112,17 +117,64 @@ async fn put(
     options.network = Some(ContainerNetwork { aliases: vec![format!("v{label}")], ports, ..Default::default() });
     match name {
         FRONT => options.ports[0].number = PORT.into(),
+        FILES => (options.volumes, options.volumes_of) = (vec![FILES.into()], format!("{FILES}/0")),
         _ => (options.volumes, options.volumes_of) = (vec!["data".into()], format!("{STORE}/0")),
     }
     add_image(client, &mut spec, rng).await?;
+    let (service, _, options) = parts(&mut spec);
+    change(service, options, rng);
     client.put_job(spec, None).await.map(|_| label)
+}
+
+/// Sometimes adds what a Compose project has with Docker's defaults.
+fn draw_keys(service: &mut v1::Service, options: &mut v1::TaskOptions, rng: &mut RngStream) {
+    if rng.chance(500) {
+        return;
+    }
+    service.restart = rng.range(0, 2) as i32;
+    if service.restart > 0 && rng.chance(700) {
+        service.count = 1;
+    }
+    let update = service.update.get_or_insert_default();
+    update.stops_first = rng.chance(500);
+    update.halts = rng.chance(500);
+    let network = options.network.get_or_insert_default();
+    network.reaches_unhealthy = rng.chance(500);
+    network.numbered_from = Some(rng.range(0, 1) as u32);
+    if options.volumes == ["data"] && rng.chance(500) {
+        mount_files(options);
+    }
+    if rng.chance(200) {
+        let mount = v1::Mount {
+            host_path: "/srv/a".into(),
+            path: "/a".into(),
+            is_read_only: Some(rng.chance(500)),
+            name: String::new(),
+        };
+        options.package.get_or_insert_default().mounts.push(mount);
+    }
+}
+
+fn mount_files(options: &mut v1::TaskOptions) {
+    options.more_volumes = vec![v1::SharedDirectory { name: FILES.into(), owner: format!("{FILES}/0") }];
+}
+
+async fn order(
+    client: &Client,
+    job: &str,
+    verb: volume_order::Verb,
+    to: u64,
+    rng: &mut RngStream,
+) -> Result<(), ClientError> {
+    let order = VolumeOrder { id: rng.bits().max(1), verb: verb.into(), to, ..Default::default() };
+    client.order_volume(&format!("{job}/0"), order, |_| {}).await
 }
 
 async fn perform(verb: Verb, name: &str, client: &Client, rng: &mut RngStream) -> Result<(), ClientError> {
     match verb {
         Verb::Put => {
-            let command = *rng.pick(&[GOOD, GOOD, SLOW, SICK, CRASHES_LATE]);
-            put(client, name, command, rng.range(1, 5) as u32, rng).await.map(drop)
+            let command = *rng.pick(&[GOOD, GOOD, SLOW, SICK, CRASHES_LATE, ENDS]);
+            put(client, name, command, rng.range(1, 5) as u32, rng, draw_keys).await.map(drop)
         }
         Verb::Restart => client.control_job(name, control_job::Verb::Restart).await.map(drop),
         Verb::Revert => {
@@ -132,10 +184,12 @@ async fn perform(verb: Verb, name: &str, client: &Client, rng: &mut RngStream) -
         }
         Verb::Stop => client.stop_job(name, false).await.map(drop),
         Verb::Delete => client.stop_job(name, true).await.map(drop),
-        Verb::Move => {
-            let order =
-                VolumeOrder { id: rng.bits().max(1), verb: volume_order::Verb::Move.into(), ..Default::default() };
-            client.order_volume(&format!("{STORE}/0"), order, |_| {}).await
+        Verb::Move => order(client, if name == FILES { FILES } else { STORE }, volume_order::Verb::Move, 0, rng).await,
+        Verb::CancelMove => order(client, STORE, volume_order::Verb::CancelMove, 0, rng).await,
+        Verb::AllowPath => {
+            let path = v1::HostPath { namespace: "default".into(), path: "/srv".into(), is_read_only: rng.chance(300) };
+            let request = v1::AllowPath { worker: rng.range(1, 7), path: Some(path), revokes: rng.chance(200) };
+            client.execute(v1::command::Kind::AllowPath(request)).await.map(drop)
         }
         Verb::DeleteNetwork => client.delete_network(NETWORK).await,
     }
@@ -146,7 +200,7 @@ async fn exercise(client: &Client, cluster: &Cluster, rng: &mut RngStream) -> Re
     if client.is_before(format::CONTAINER_NETWORKS).await? {
         return Ok(());
     }
-    remove(client, &[STORE, SIDECAR]).await?;
+    remove(client, &[STORE, SIDECAR, FILES]).await?;
     // Addresses that are held for removed workers may leave too few.
     if client.list_networks().await?.iter().any(|it| it.name() == NETWORK && it.free_count().is_ok_and(|free| free < 5))
     {
@@ -162,10 +216,64 @@ async fn exercise(client: &Client, cluster: &Cluster, rng: &mut RngStream) -> Re
     roll_out(client, cluster, SLOW, rng, check).await?;
     sometimes!("containers called a service through its update");
     remove(client, &[FRONT]).await?;
-    if let Some(volume) = client.get_volume(&format!("{STORE}/0")).await? {
-        client.delete_volume(&volume.name, true).await?;
+    delete_volumes(client, cluster).await?;
+    if !client.is_before(format::SHARED_MOVES).await? {
+        put(client, FRONT, ENDS, 1, rng, |service, _, _| service.set_restart(v1::service::Restart::OnFailure)).await?;
+        move_sharers(client, rng).await?;
+        let patience = Patience::begin(SETTLED_MAX);
+        while client.get_job(FRONT).await?.job.is_none_or(|job| job.finished.is_none()) {
+            patience.pause("a service that has exited with 0 does not finish").await?;
+        }
+        remove(client, &NAMES).await?;
+        delete_volumes(client, cluster).await?;
     }
     Ok(())
+}
+
+async fn delete_volumes(client: &Client, cluster: &Cluster) -> Result<(), BoxError> {
+    for job in [STORE, FILES] {
+        if let Some(volume) = client.get_volume(&format!("{job}/0")).await? {
+            cluster.world.ledger.served().may_be_deleted(&volume.name);
+            client.delete_volume(&volume.name, true).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Joins two volumes for a service that mounts both, and moves all with one order. Each start checks their data.
+async fn move_sharers(client: &Client, rng: &mut RngStream) -> Result<(), BoxError> {
+    for name in [STORE, FILES] {
+        put(client, name, GOOD, 1, rng, |_, _, _| {}).await?;
+    }
+    put(client, SIDECAR, "sim 1000000000 0 stubborn", 1, rng, |_, options, _| mount_files(options)).await?;
+    let home = healthy_on(client, STORE).await?;
+    healthy_on(client, FILES).await?;
+    order(client, FILES, volume_order::Verb::Move, home, rng).await?;
+    healthy_on(client, SIDECAR).await?;
+    let mut others = client.list_workers().await?.into_iter().filter(|it| it.id != home);
+    if !others
+        .any(|it| it.status() == v1::WorkerStatus::Online && it.features.iter().any(|it| it == "container-network"))
+    {
+        return Ok(());
+    }
+    order(client, STORE, volume_order::Verb::Move, 0, rng).await?;
+    let target = healthy_on(client, STORE).await?;
+    if healthy_on(client, FILES).await? != target || healthy_on(client, SIDECAR).await? != target {
+        return Err("the sharers have not moved together".into());
+    }
+    Ok(())
+}
+
+/// The worker of a service, once that is healthy.
+async fn healthy_on(client: &Client, name: &str) -> Result<u64, BoxError> {
+    let patience = Patience::begin(SETTLED_MAX);
+    loop {
+        let instances = client.get_job(name).await?.instances;
+        match instances.iter().filter(|it| publish::is_fit(it)).find_map(task::current) {
+            Some(attempt) => return Ok(attempt.worker),
+            None => patience.pause(&format!("{name} is not healthy")).await?,
+        }
+    }
 }
 
 /// Puts a version of [`FRONT`], and calls it until only that version is left.
@@ -176,7 +284,7 @@ async fn roll_out(
     rng: &mut RngStream,
     check: impl Fn(&Result<Calls, String>),
 ) -> Result<Calls, BoxError> {
-    let (label, patience) = (put(client, FRONT, command, 2, rng).await?, Patience::begin(SETTLED_MAX));
+    let (label, patience) = (put(client, FRONT, command, 2, rng, |_, _, _| {}).await?, Patience::begin(SETTLED_MAX));
     loop {
         let live: Vec<_> =
             client.get_job(FRONT).await?.instances.into_iter().filter(|it| !task::is_ended(it)).collect();

@@ -95,6 +95,8 @@ kinds! { |it|
     ScheduleBackup (Work, 1) => work::schedule_backup(it),
     ReportReturn (Work, 1) => work::report_return(it),
     ChangeRestore (Work, 1) => work::change_restore(it),
+    PutProject (Work, 1) => work::put_project(it),
+    AllowPath (Work, 1) => work::allow_path(it),
     ChangeRoutes (Work, 1) => work::change_routes(it),
     PutOrder (Work, 1) => work::put_order(it),
     ChangeNetwork (Work, 1) => work::network(it),

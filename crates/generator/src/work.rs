@@ -157,7 +157,7 @@ pub(crate) fn put_job(it: &Source<'_, '_>) -> PutJob {
     };
     let spec = JobSpec { name, ..spec };
     let backup = (cairn_model::rules::backup::has_volumes(&spec) && it.one_in(2)).then(|| backup_policy(it));
-    PutJob { spec: Some(JobSpec { backup, ..spec }), replaces: None }
+    PutJob { spec: Some(JobSpec { backup, ..spec }), ..Default::default() }
 }
 
 fn backup_policy(it: &Source<'_, '_>) -> BackupPolicy {
@@ -226,11 +226,15 @@ fn service(it: &Source<'_, '_>) -> JobSpec {
         4 | 5 => options.volumes = vec!["data".into()],
         6 => options.ports[0].number = 80,
         7 => (options.volumes, options.volumes_of) = (vec!["data".into()], name(it) + "/0"),
+        8 => service.restart = it.pick(&[1, 2]),
         _ => {}
     }
     if it.one_in(4) {
         options.package.get_or_insert_default().image = Some(Image { layers: Vec::from_iter(file()), ..default() });
         options.network = Some(default());
+        if !options.volumes_of.is_empty() && it.one_in(2) {
+            options.more_volumes = vec![SharedDirectory { name: "files".into(), owner: name(it) + "/0" }];
+        }
     }
     JobSpec {
         service: Some(service),
@@ -256,6 +260,15 @@ pub(crate) fn change_routes(it: &Source<'_, '_>) -> ChangeRoutes {
     ChangeRoutes {
         change: Some(it.pick(&[Change::Grant(grant.clone()), Change::Revoke(grant), Change::Retry(host(it))])),
     }
+}
+
+pub(crate) fn put_project(it: &Source<'_, '_>) -> PutProject {
+    PutProject { project: Some(Project { name: it.text(&["shop", "team:shop"]), ..default() }), deletes: it.one_in(3) }
+}
+
+pub(crate) fn allow_path(it: &Source<'_, '_>) -> AllowPath {
+    let path = HostPath { namespace: it.text(&["default", "team"]), path: "/srv".into(), is_read_only: it.one_in(3) };
+    AllowPath { worker: it.below(4), path: Some(path), revokes: it.one_in(3) }
 }
 
 pub(crate) fn put_order(it: &Source<'_, '_>) -> PutOrder {

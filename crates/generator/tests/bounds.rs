@@ -61,7 +61,7 @@ fn registers(format: u32, name: &str) -> bool {
         }),
         ..Default::default()
     };
-    world.execute(Kind::PutJob(PutJob { spec: Some(spec), replaces: None }));
+    world.execute(Kind::PutJob(PutJob { spec: Some(spec), ..Default::default() }));
     let mut change = |change| world.execute(Kind::ChangeDeployment(ChangeDeployment { change: Some(change) }));
     change(change_deployment::Change::Register(register));
     let removal = change(change_deployment::Change::Remove(RemoveDeployment { id: 1, force: false }));
@@ -90,7 +90,7 @@ fn format_7_stores_no_field_that_released_members_drop() {
             steps: vec![JobStep { task, options, ..Default::default() }],
             ..Default::default()
         };
-        world.execute(Kind::PutJob(PutJob { spec: Some(spec), replaces: None }));
+        world.execute(Kind::PutJob(PutJob { spec: Some(spec), ..Default::default() }));
         world.view().0.rows_digest
     };
     assert_eq!([7, NEWEST].map(|format| digest(format, 0) == digest(format, 1_000)), [true, false]);

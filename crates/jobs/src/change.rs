@@ -57,7 +57,13 @@ pub fn scaled(reply: &GetJobReply, count: u32) -> Result<JobSpec, String> {
         Some(service) if service.on_all_workers => {
             return Err(format!("job {name} has count = \"all\"; change its features, or stop it"));
         }
-        Some(service) => service.count = count,
+        Some(service) => {
+            service.count = count;
+            // Replicas cannot finish.
+            if count > 1 {
+                service.restart = 0;
+            }
+        }
     }
     Ok(spec)
 }

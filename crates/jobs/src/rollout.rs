@@ -90,6 +90,11 @@ pub fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), bef
             false => failure("was replaced", &format!("version {} is current", job.version)),
         };
     }
+    match &job.finished {
+        Some(exit) if exit.code == Some(0) => return success("has finished", String::new()),
+        Some(exit) => return failure("has failed", &format!("it {}", cairn_model::problems::exit_text(exit))),
+        None => {}
+    }
     if job.stopped {
         return failure("was stopped", "");
     }

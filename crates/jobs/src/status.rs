@@ -56,7 +56,7 @@ pub fn state(job: &Job, spec: &JobSpec, reply: &GetJobReply) -> String {
     let good = job.good_version;
     let is_revert = job.rollout.as_ref().is_some_and(|rollout| rollout.origin() == Origin::Revert);
     let state = match () {
-        () if job.stopped => return "stopped".into(),
+        () if job.stopped => return stopped_state(job).into(),
         () if !hook_error.is_empty() => format!("failed: {hook_error}"),
         () if is_hook_live && reply.hook.as_ref().is_some_and(|hook| hook.attempts.is_empty()) => {
             format!("waits for update.before, which has not started; see: cairn task why {}/before", job.name)
@@ -74,6 +74,15 @@ pub fn state(job: &Job, spec: &JobSpec, reply: &GetJobReply) -> String {
         () => "degraded".into(),
     };
     if job.paused { format!("{state}; paused") } else { state }
+}
+
+/// The state of a job that is stopped: by a user, or by the exit of its program.
+pub fn stopped_state(job: &Job) -> &'static str {
+    match &job.finished {
+        None => "stopped",
+        Some(exit) if exit.code == Some(0) => "finished",
+        Some(_) => "failed",
+    }
 }
 
 /// The job's newest specification.

@@ -89,6 +89,7 @@ tables! {
     Secrets = "secrets",
     Restore = "restore",
     Routes = "routes",
+    Projects = "projects",
 }
 
 impl Table {

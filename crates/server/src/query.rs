@@ -125,6 +125,7 @@ impl Server {
                     told(self.read(options, caller, Tokens(self.raft.cluster_time())).await?, Answer::ListTokens)
                 }
                 Kind::ListSecrets(list) => told(self.read(options, caller, list).await?, Answer::ListSecrets),
+                Kind::GetProject(get) => told(self.read(options, caller, get).await?, Answer::GetProject),
                 Kind::ListRoutes(_) => told(
                     self.read(options, caller, crate::routes::RouteList(query.namespace)).await?,
                     Answer::ListRoutes,
@@ -356,9 +357,19 @@ impl Query for v1::ListWorkers {
             }
             worker.volumes.retain(|name| is_visible(namespace::of_volume(name)));
             worker.discard.retain(|name| is_visible(namespace::of_volume(name)));
+            worker.host_paths.retain(|path| is_visible(&path.namespace));
             worker.rollback_reserves.retain(|reserve| is_visible(namespace::of(&reserve.job)));
         }
         Ok(v1::ListWorkersReply { workers })
+    }
+}
+
+impl Query for v1::GetProject {
+    type Answer = v1::GetProjectReply;
+
+    fn answer(&self, _: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<Self::Answer, NoAnswer> {
+        rights.in_namespace(Some(namespace::of(&self.name)), Permission::View)?;
+        Ok(v1::GetProjectReply { project: namespace::project(rows, &self.name)? })
     }
 }
 
@@ -390,7 +401,7 @@ impl Query for v1::PlanJob {
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::PlanJobReply, NoAnswer> {
         let spec = self.spec.clone().unwrap_or_default();
         rights.in_namespace(Some(namespace::of(&spec.name)), Permission::Deploy)?;
-        let put = v1::PutJob { spec: self.spec.clone(), replaces: None };
+        let put = v1::PutJob { spec: self.spec.clone(), ..Default::default() };
         job::check_put(&put)?;
         let deployer = Deployer { rows, auth: rows.auth(), rights, head };
         let permitted = deployer.check(&v1::command::Kind::PutJob(put))?.and(job::check_change(head, rows, &spec)?);

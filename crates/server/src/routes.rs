@@ -136,6 +136,7 @@ impl Query for RouteList {
             routes: claims.into_iter().map(|claim| routes.status(claim)).collect::<Result<_, _>>()?,
             grants: route::grants(rows)?.into_iter().filter(|grant| is_visible(&grant.namespace)).collect(),
             proxies: routes.proxies(),
+            has_proxy: route::proxy(rows)?.is_some(),
         })
     }
 }

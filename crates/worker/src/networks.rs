@@ -162,7 +162,11 @@ pub(crate) async fn keep(shared: Arc<Shared>, overlay: Offload<dyn Overlay>) {
             }
             Err(fault) => return io.spawn.fail_stop(fault),
         };
-        others.services.iter_mut().for_each(|service| service.backends.retain(|address| !down.contains(address)));
+        for service in &mut others.services {
+            if !service.reaches_unhealthy || service.backends.iter().any(|address| !down.contains(address)) {
+                service.backends.retain(|address| !down.contains(address));
+            }
+        }
         let wanted = Some((guests.clone(), others.clone()));
         if wanted == applied && io.clock.now() < repair_at {
             continue;

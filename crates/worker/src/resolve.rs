@@ -31,7 +31,7 @@ pub fn resolve(
     let inside = ports.iter().map(|(name, number)| (name.clone(), options.published(name, *number).1));
     let mut variables = port_variables(&inside.collect::<Vec<_>>());
     let volume = |name: &String| (variable("VOLUME", name), format!("{}/{name}", directories.volumes));
-    variables.extend(options.volumes.iter().map(volume));
+    variables.extend(cairn_model::rules::volume::sharing::names(options).map(volume));
     variables.extend(options.templates.first().map(|_| (TEMPLATE_DIR.into(), directories.templates.clone())));
     let artifacts = options.package.iter().flat_map(|package| &package.artifacts);
     variables.extend(artifacts.take(1).map(|_| (ARTIFACT_DIR.into(), directories.templates.clone())));

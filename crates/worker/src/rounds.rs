@@ -126,7 +126,8 @@ impl Shared {
             let placement = task.instance.as_ref().and_then(|instance| instance.placement.clone());
             let options = task.options.clone().unwrap_or_default();
             let interface = network::interface(task).cloned();
-            let request = LaunchRequest::new(launch, options, placement, task.inputs.clone(), interface);
+            let mut request = LaunchRequest::new(launch, options, placement, task.inputs.clone(), interface);
+            request.more_volumes = task.more_borrowed.iter().map(|borrowed| borrowed.volume.clone()).collect();
             let begun = task.phase() == TaskPhase::Running;
             let (stop, only_prepares) = (self.stop_reason(task), task.prepares_on > 0);
             let kills =

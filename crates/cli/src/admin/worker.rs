@@ -15,6 +15,7 @@ use clap::Subcommand;
 use serde_json::json;
 
 use super::drain::Drain;
+use super::host_path::{self, Access, PathOfWorker};
 use crate::units::bytes_text;
 use crate::{Connection, Failure, Output, output};
 
@@ -48,6 +49,19 @@ pub enum WorkerCommand {
         #[arg(long)]
         yes: bool,
     },
+    /// Let the containers of a namespace mount a path of a worker, and all below it
+    ///
+    /// A job that mounts the path runs only on workers that allow it. Cairn neither moves nor backs up those files.
+    #[command(after_help = "Example:\n  cairn worker allow-path nas /srv/media --for shop --read-only")]
+    AllowPath {
+        #[command(flatten)]
+        path: PathOfWorker,
+        /// Allow only read-only mounts
+        #[arg(long)]
+        read_only: bool,
+    },
+    /// Undo allow-path
+    RevokePath(PathOfWorker),
     /// Print the certificate of the CA that issues workers' certificates, for scrapers of their metrics
     Ca,
     /// Remove a worker permanently; its node exits, and its volumes are not deleted
@@ -136,6 +150,9 @@ async fn status(client: &Client, name: &WorkerName, output: Output) -> Result<()
         &[&HEAD[..], &["TASKS"]].concat(),
         &[table_row(&found), vec![tasks.join(" ")]].concat(),
     );
+    for it in found.0.host_paths.iter().filter(|_| output == Output::Table) {
+        say!("path {} is allowed for {}{}", it.path, it.namespace, if it.is_read_only { ", read-only" } else { "" });
+    }
     Ok(())
 }
 
@@ -192,6 +209,11 @@ impl WorkerCommand {
             Self::DeclareDead { worker, yes } => {
                 return declare_dead(&client, id_of(&client, worker).await?, *yes, connection.output).await;
             }
+            Self::AllowPath { path, read_only } => {
+                let access = if *read_only { Access::Read } else { Access::Write };
+                return path.set(&client, access, connection.output).await;
+            }
+            Self::RevokePath(path) => return path.set(&client, Access::None, connection.output).await,
             Self::Ca => {
                 let pem = client.authorities().await?.workers;
                 match connection.output {
@@ -275,6 +297,7 @@ fn worker_json((worker, member): &Listed) -> serde_json::Value {
         "epoch": worker.epoch,
         "renewed_ms": worker.renewed_ms,
         "features": worker.features,
+        "paths": Vec::from_iter(worker.host_paths.iter().map(host_path::document)),
         "resources": worker.counted.iter().map(counted).collect::<serde_json::Map<_, _>>(),
         "capacity": { "cpu_milli": has.cpu_milli, "memory_bytes": has.memory_bytes, "disk_bytes": has.disk_bytes },
         "used": { "cpu_milli": used.cpu_milli, "memory_bytes": used.memory_bytes, "disk_bytes": used.disk_bytes },

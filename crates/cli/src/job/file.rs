@@ -95,7 +95,7 @@ impl Local {
         if spec.encoded_len() > JOB_SPEC_BYTES_MAX {
             spec.images.clear();
         }
-        check_put(&PutJob { spec: Some(spec.clone()), replaces: None })
+        check_put(&PutJob { spec: Some(spec.clone()), ..Default::default() })
             .map_err(|it| Failure::Refused(it.to_string()))?;
         match client {
             Some(client) => check_blobs(client, spec, &self.sources).await,

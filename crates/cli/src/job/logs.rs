@@ -15,7 +15,7 @@ use crate::task::printer::{Printer, Selection};
 use crate::{Failure, output};
 
 /// Prints the output of all instances, each line prefixed with the instance's name.
-pub(super) async fn logs(client: &Client, name: &str, reply: GetJobReply, selection: Selection) -> Result<(), Failure> {
+pub(crate) async fn logs(client: &Client, name: &str, reply: GetJobReply, selection: Selection) -> Result<(), Failure> {
     let mut attempts = selection.scope().of_service(&reply);
     if selection.follow {
         attempts.retain(|(task, attempt)| {

@@ -4,7 +4,7 @@ pub(crate) mod apply;
 pub(crate) mod events;
 mod export;
 pub(crate) mod file;
-mod logs;
+pub(crate) mod logs;
 pub(crate) mod plan;
 mod rollout;
 mod runs;
@@ -286,7 +286,7 @@ pub(crate) async fn run(
 }
 
 async fn upload_checked(client: &Client, spec: &JobSpec, sources: &Sources) -> Result<(), Failure> {
-    check_put(&PutJob { spec: Some(spec.clone()), replaces: None })
+    check_put(&PutJob { spec: Some(spec.clone()), ..Default::default() })
         .map_err(|reject| Failure::Refused(reject.to_string()))?;
     if !sources.is_empty()
         && let Some(placed) = plan::placement(client, spec).await?.filter(|placed| !placed.refusal.is_empty())
@@ -356,6 +356,13 @@ pub(crate) async fn deploy(client: &Client, spec: JobSpec, replaces: Option<u64>
         return Ok(Report { document, row, words, is_success: true });
     }
     await_run(client, &spec.name, run).await
+}
+
+/// Replaces all instances of a service, and waits for that.
+pub(crate) async fn restart(client: &Client, name: &str) -> Result<Report, Failure> {
+    let after = rollout::newest_event(client, name).await?;
+    let done = client.control_job(name, Verb::Restart).await?;
+    rollout::follow(client, name, (done.version, Goal::Restart), after).await
 }
 
 /// Starts the newest version of a job or a VM, and returns the exit status.
@@ -448,7 +455,7 @@ async fn list(connection: &Connection) -> Result<(), Failure> {
 
 /// The state that keeps the job from starting new work, if any.
 fn halt(job: &Job) -> Option<&'static str> {
-    job.stopped.then_some("stopped").or(job.paused.then_some("paused"))
+    job.stopped.then(|| cairn_jobs::status::stopped_state(job)).or(job.paused.then_some("paused"))
 }
 
 fn role(step: &JobStep) -> Option<&str> {

@@ -41,6 +41,11 @@ pub(crate) async fn objection(
     let never = plan.unplaceable.iter().find(|it| it.is_permanent).map(|it| {
         let hint = "; a network for containers needs a worker that runs as root, with iproute2 and nftables";
         let is_rootless = it.why.contains(cairn_model::rules::network::container::FEATURE);
+        if it.why.contains(cairn_model::rules::host_path::ACCESS) {
+            let namespace = cairn_model::rules::namespace::of(&spec.name);
+            let remedy = format!("root can allow a path: cairn worker allow-path WORKER PATH --for {namespace}");
+            return format!("it fits on no worker ({}); {remedy}", it.why);
+        }
         format!("it fits on no worker ({}){}", it.why, if is_rootless { hint } else { "" })
     });
     Ok(Some(plan.refusal).filter(|why| !why.is_empty()).or(never))

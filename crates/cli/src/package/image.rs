@@ -13,7 +13,7 @@ use cairn_model::error::{AuthReject, Context, Fault, Reject};
 use cairn_model::limits::{ARTIFACT_BYTES_MAX, SERVICE_TIME_MAX, TASK_RETRIES_MAX};
 use cairn_model::proto::v1::health_check::Way;
 use cairn_model::proto::v1::{
-    File, HealthCheck, HealthProgram, Image, ImageConfig, JobSpec, Mount, TaskOptions, TaskSpec,
+    File, HealthCheck, HealthProgram, Image, ImageConfig, JobSpec, Mount, PulledImage, TaskOptions, TaskSpec,
 };
 use cairn_model::rules::namespace;
 use cairn_model::rules::package::SIGNAL_MAX;
@@ -68,9 +68,12 @@ pub(super) async fn pin(
     (sources, configs): (&mut Sources, &mut Vec<ImageConfig>),
 ) -> Result<Image, Failure> {
     let what = || format!("read the image {}", written.name);
-    let (Description { digest, config, .. }, layers) = read(written, client, sources).await?;
+    let (Description { digest, config, .. }, layers) = match &written.kept {
+        Some(kept) => read_kept(written, kept, client, sources).await?,
+        None => read(written, client, sources).await?,
+    };
     let json = serde_json::to_string(&config).ok().filter(|json| json.len() <= CONFIG_BYTES_MAX);
-    let is_new = written.local.is_none() && configs.iter().all(|it| it.digest != digest);
+    let is_new = (written.local.is_none() || written.is_remembered) && configs.iter().all(|it| it.digest != digest);
     configs.extend(json.filter(|_| is_new).map(|json| ImageConfig { digest: digest.clone(), json }));
     if config.os != "linux" {
         Err(Fault::new(format!("it is for {:?}, not for linux", config.os))).context(what)?;
@@ -159,6 +162,38 @@ fn warn_of_volumes(written: &ImageFile, process: &Process, mounts: &[Mount], opt
         };
         tell!("warning: {} keeps data in {path:?}, which is lost at every restart; to keep it, {remedy}", written.name);
     }
+}
+
+/// Like [`read`], for the image that a tag meant earlier.
+async fn read_kept(
+    written: &ImageFile,
+    kept: &PulledImage,
+    client: &Client,
+    sources: &mut Sources,
+) -> Result<(Description, Vec<File>), Failure> {
+    let ImageConfig { digest, json } = kept.config.clone().unwrap_or_default();
+    let mut has_layers = true;
+    for layer in &kept.layers {
+        has_layers = has_layers && client.restore_file(layer).await?;
+    }
+    if has_layers && let Ok(config) = serde_json::from_str(&json) {
+        let layers = kept.layers.iter().map(|layer| layer.hash.clone()).collect();
+        return Ok((Description { digest, layers, config }, kept.layers.clone()));
+    }
+    let mut exact = written.clone();
+    if written.local.is_none() && !written.name.contains('@') {
+        let tagged = written.name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+        exact.name = format!("{}@{digest}", tagged.map_or(&*written.name, |(repository, _)| repository));
+    }
+    let why = match read(&exact, client, sources).await {
+        Ok(found) if found.0.digest == digest => return Ok(found),
+        Ok(_) => "its tag has moved".into(),
+        Err(failure) => failure.to_string(),
+    };
+    Err(Failure::Refused(format!(
+        "cannot read {} again as {digest}: {why}; to take what the tag means today, add --pull always",
+        written.name
+    )))
 }
 
 /// Describes the image, and pulls the layers that the cluster lacks.

@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use cairn_model::error::Context;
 use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{ExecInput, ExecOutput, ExecStart, Exit, TaskPhase};
+use cairn_model::proto::v1::{ContainerCommand, ExecInput, ExecOutput, ExecStart, Exit, TaskPhase};
 use cairn_model::rules::task::current;
 use cairn_sdk::client::Client;
 use cairn_sys::terminal::console::{self, Keys};
@@ -18,17 +18,20 @@ use crate::{Failure, output};
 #[derive(Args)]
 pub struct Exec {
     /// Name or id of the task; an instance of a service is called web/0
-    task: String,
+    pub(crate) task: String,
     /// Give the command no terminal [default: it gets one if standard input and output are terminals]
     #[arg(short = 'T', long)]
-    no_terminal: bool,
+    pub(crate) no_terminal: bool,
     /// Command to run, with its arguments
     #[arg(last = true, required = true)]
-    command: Vec<String>,
+    pub(crate) command: Vec<String>,
+    /// Its own command is ignored.
+    #[arg(skip)]
+    pub(crate) settings: ContainerCommand,
 }
 
 impl Exec {
-    pub(super) async fn run(&self, client: &Client) -> Result<i32, Failure> {
+    pub(crate) async fn run(&self, client: &Client) -> Result<i32, Failure> {
         let (task, _) = find(client, &self.task).await?;
         let Some(attempt) = current(&task).filter(|_| task.phase() == TaskPhase::Running) else {
             return Err(Failure::Refused(format!("{0} is not running; see: cairn task status {0}", name(&task))));
@@ -43,7 +46,12 @@ impl Exec {
         }
         let terminal = console::size().filter(|_| !self.no_terminal);
         let term = std::env::var("TERM").unwrap_or_default();
-        let start = ExecStart { task: task.id, token: attempt.token, command: self.command.clone(), terminal, term };
+        let mut start = ExecStart { task: task.id, token: attempt.token, terminal, term, ..ExecStart::default() };
+        if self.settings == ContainerCommand::default() {
+            start.command.clone_from(&self.command);
+        } else {
+            start.in_container = Some(ContainerCommand { command: self.command.clone(), ..self.settings.clone() });
+        }
         let (input, mut replies) = client.exec(start).await?;
         let keys = Keys::take_all(terminal.is_some()).context(|| "read standard input".into())?;
         let receive = async {

@@ -1,6 +1,6 @@
 //! `cairn run` and `cairn task`.
 
-mod exec;
+pub(crate) mod exec;
 pub(crate) mod follow;
 pub mod placement;
 pub(crate) mod printer;

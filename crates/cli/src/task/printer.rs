@@ -32,6 +32,8 @@ pub struct Selection {
     /// Print the attempt before the latest; of a service, each instance's latest that has ended
     #[arg(short, long, conflicts_with = "follow")]
     pub(crate) previous: bool,
+    #[arg(skip)]
+    pub(crate) hides_names: bool,
 }
 
 impl Selection {
@@ -40,7 +42,7 @@ impl Selection {
     }
 }
 
-fn since(text: &str) -> Result<u32, String> {
+pub(crate) fn since(text: &str) -> Result<u32, String> {
     Ok(u32::try_from(crate::units::past_time(text)? / 1_000).unwrap_or(u32::MAX))
 }
 
@@ -58,7 +60,7 @@ impl Printer {
     pub(crate) fn new(selection: Selection, name: Option<&str>) -> Self {
         Self {
             selection,
-            name: name.map(String::from),
+            name: name.filter(|_| !selection.hides_names).map(String::from),
             unfinished: Vec::new(),
             tail: selection.tail.map(|_| VecDeque::new()),
         }

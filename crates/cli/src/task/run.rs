@@ -129,7 +129,7 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    fn open(holds: bool) -> Result<Self, Failure> {
+    pub(crate) fn open(holds: bool) -> Result<Self, Failure> {
         let out = TaskOutput::open(holds).context(|| "use standard output".into())?;
         Ok(Self { out, reader_has_gone: false, goes_on: called_as() == "node", flaw: None })
     }
@@ -148,7 +148,7 @@ impl Output {
     }
 
     /// Writes the buffered output and returns the exit status.
-    fn end(&mut self, task: &Task, status: i32) -> i32 {
+    pub(crate) fn end(&mut self, task: &Task, status: i32) -> i32 {
         let ended = self.out.end();
         self.note(ended);
         match &self.flaw {

@@ -89,9 +89,13 @@ pub(crate) async fn move_or_cancel(
     let home = match cancels {
         true => {
             execute(client, owner, order(Verb::CancelMove)).await?;
-            client.get_volume(owner).await?.map_or(0, |volume| volume.home)
+            client.get_volume(owner).await?.map_or(0, |volume| destination(&volume))
         }
-        false => move_volume(client, owner, to.map_or(0, |to| to.0), suspends).await?,
+        false => {
+            let home = move_volume(client, owner, to.map_or(0, |to| to.0), suspends).await?;
+            await_linked(client, owner, home).await?;
+            home
+        }
     };
     let worker = crate::admin::worker::title(client, home).await;
     let words = format_args!("the volume of {owner} {} on worker {worker}", if cancels { "stays" } else { "is" });
@@ -135,4 +139,37 @@ async fn call_shim(
     let off = || Failure::Refused(format!("{} is not running; start it first to access its snapshots", seen.spec.name));
     let (task, token) = running.ok_or_else(off)?;
     Ok(client.snapshots(SnapshotsRequest { task, token, order }).await?)
+}
+
+/// Where a volume is once its moves are done. One that has arrived before its group's move was cancelled moves back.
+fn destination(volume: &Volume) -> u64 {
+    let last = volume.orders.iter().rfind(|order| order.verb() == Verb::Move && order.error.is_empty());
+    last.map_or(volume.home, |order| order.to)
+}
+
+/// Waits for the volumes that go along with one that has arrived at `home`. Their orders have the same id.
+async fn await_linked(client: &Client, owner: &str, home: u64) -> Result<(), Failure> {
+    let Some(own) = client.get_volume(owner).await?.filter(|volume| volume.place.is_some()) else { return Ok(()) };
+    let id = own.finished.iter().rfind(|order| order.verb() == Verb::Move && order.to == home).map(|order| order.id);
+    let is_moving = |volume: &Volume| volume.orders.iter().any(|order| Some(order.id) == id);
+    for mut linked in client.list_volumes().await?.volumes.into_iter().filter(is_moving) {
+        let name = linked.owner();
+        tell!("waiting for the volume of {name}, which moves with it");
+        while is_moving(&linked) {
+            client.pause(std::time::Duration::from_millis(250)).await;
+            linked = client.get_volume(&name).await?.unwrap_or_default();
+        }
+        if let Some(order) = linked.finished.iter().find(|order| Some(order.id) == id && !order.error.is_empty()) {
+            return Err(Failure::Refused(format!(
+                "the volume of {name} has not moved: {}; see: cairn volume list",
+                order.error
+            )));
+        }
+    }
+    match client.get_volume(owner).await?.map(|volume| destination(&volume)) {
+        Some(other) if other != home && !own.sharers.is_empty() => {
+            Err(Failure::Refused(format!("another command has sent the volume of {owner} to worker {other}")))
+        }
+        _ => Ok(()),
+    }
 }

@@ -53,6 +53,9 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
             let (job, spec) = (summary.job.unwrap_or_default(), summary.spec.unwrap_or_default());
             let (name, namespace) = (&job.name, namespace::of(&job.name).to_owned());
             let mut found = match spec.service {
+                _ if let Some(exit) = job.finished.as_ref().filter(|exit| exit.code != Some(0)) => {
+                    vec![(Kind::JobFailed, format!("has failed, and is not restarted: it {}", exit_text(exit)))]
+                }
                 _ if job.stopped => Vec::new(),
                 Some(_) => rules.of_service(&job, &spec)?,
                 None if has_failed => vec![(Kind::JobFailed, rules.failure(&job)?)],

@@ -114,6 +114,11 @@ impl Unfit {
             Self::Features(missing) if missing.iter().any(|name| name == NAMESPACES) => format!(
                 "start worker {worker} as root, or with --feature {NAMESPACES} to run these tasks as the node's own user"
             ),
+            Self::Features(missing)
+                if missing.iter().any(|name| name.contains(cairn_model::rules::host_path::ACCESS)) =>
+            {
+                format!("as root: cairn worker allow-path {worker} PATH --for NAMESPACE")
+            }
             Self::Features(missing) => {
                 let options = missing.iter().map(|name| match name.contains('=') {
                     true => format!("--label {name}"),
@@ -256,7 +261,7 @@ impl From<Obstacle> for Unfit {
 pub(super) fn pinned_to(task: &Task) -> Option<u64> {
     let instance = task.instance.as_ref();
     let home = instance.filter(|instance| instance.placement.is_some()).map_or(0, |instance| instance.home);
-    let borrowed = task.borrowed.as_ref().map_or(0, |borrowed| borrowed.home);
+    let borrowed = task.borrowed.as_ref().or(task.more_borrowed.first()).map_or(0, |borrowed| borrowed.home);
     let pins = [scheduling::of(task).worker, task.prepares_on, instance.map_or(0, |it| it.pinned_to), home, borrowed];
     pins.into_iter().find(|id| *id > 0)
 }
@@ -301,7 +306,7 @@ fn mismatch(task: &Task, worker: &Worker) -> Option<Obstacle> {
         return Some(Obstacle::Unfit(Unfit::Features(missing)));
     }
     let own = task.instance.as_ref().map_or(task.prepares_on, |instance| instance.home.max(instance.pinned_to));
-    let home = task.borrowed.as_ref().map_or(own, |borrowed| borrowed.home);
+    let home = task.borrowed.as_ref().or(task.more_borrowed.first()).map_or(own, |borrowed| borrowed.home);
     (!is_at_home(task, worker)).then_some(Obstacle::Unfit(Unfit::Disk(home)))
 }
 

@@ -282,9 +282,11 @@ impl Runner for StateRunner {
                     without_jump_ms: 0,
                 })
             }
-            "job" => {
-                Kind::PutJob(v1::PutJob { replaces: number(&mut args, "replaces")?, spec: Some(job_spec(&mut args)?) })
-            }
+            "job" => Kind::PutJob(v1::PutJob {
+                replaces: number(&mut args, "replaces")?,
+                spec: Some(job_spec(&mut args)?),
+                ..Default::default()
+            }),
             "stop-job" => {
                 let name = word(&mut args, "name")?;
                 let how = args.next_pos();

@@ -172,7 +172,7 @@ impl World {
                 self.apply(Kind::StopJob(v1::StopJob { name, remove, suspend }));
             }
             Step::Put { mebibytes } => {
-                self.apply(Kind::PutJob(v1::PutJob { spec: Some(machine(*mebibytes << 20)), replaces: None }));
+                self.apply(Kind::PutJob(v1::PutJob { spec: Some(machine(*mebibytes << 20)), ..Default::default() }));
             }
         }
     }

@@ -151,6 +151,9 @@ pub(crate) struct DirectoryVolume {
     /// The attempt is a step of another job, beside the instance.
     #[serde(default)]
     pub(crate) is_borrowed: bool,
+    /// The directories that it borrows beside `names`, each with its volume.
+    #[serde(default)]
+    pub(crate) more: Vec<(String, PathBuf)>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -193,24 +193,28 @@ impl Attempt {
             true => (inside.join(WORK), inside.join(MOUNTED_VOLUMES)),
             false => (self.dir.join(WORK), volume.map(|volume| volume.dir.join(DATA)).unwrap_or_default()),
         };
-        let names = volume.map_or(&[][..], |volume| &volume.names);
+        let own = volume.iter().flat_map(|volume| &volume.names).map(|name| (name, volumes.join(name)));
+        let more = volume.iter().flat_map(|volume| &volume.more).map(|(name, dir)| (name, dir.join(DATA).join(name)));
+        let directories = std::collections::BTreeMap::from_iter(own.chain(more));
         let share = |name: &String, to: PathBuf, is_read_only: Option<bool>| {
-            let is_volume = names.contains(name);
+            let is_host_path = name.starts_with('/');
+            let lasting = if is_host_path { Some(name.into()) } else { directories.get(name).cloned() };
             Share {
-                from: if is_volume { &volumes } else { &work }.join(name),
+                is_writable: is_read_only.map_or(lasting.is_some() || writes_files, |it| !it),
+                from: lasting.unwrap_or_else(|| work.join(name)),
                 to,
-                is_writable: is_read_only.map_or(is_volume || writes_files, |it| !it),
+                is_host_path,
             }
         };
         // Volumes are shared one by one. With their parent, a program could replace one by a link for its successor.
-        let usual = names.iter().map(|name| {
+        let usual = directories.keys().map(|&name| {
             let is_read_only = mounts.iter().filter(|it| it.0 == *name).map(|it| it.2 == Some(true)).min();
             share(name, inside.join(MOUNTED_VOLUMES).join(name), is_read_only)
         });
         let mut all: Vec<Share> = usual
             .chain(mounts.iter().map(|Mount(name, path, is_read_only)| share(name, path.into(), *is_read_only)))
             .collect();
-        all.push(Share { from: work, to: inside.join(WORK), is_writable: writes_files });
+        all.push(Share { from: work, to: inside.join(WORK), is_writable: writes_files, is_host_path: false });
         all.sort_by(|one, other| one.to.cmp(&other.to));
         all
     }
@@ -224,9 +228,11 @@ struct Share {
     /// Released WebAssembly runners read it by this name.
     #[serde(rename = "is_volume")]
     is_writable: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_host_path: bool,
 }
 
-/// A mount's name and path, and whether it is read-only. Released nodes store a pair.
+/// A mount's source and path, and whether it is read-only. Released nodes store a pair.
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Mount(String, String, #[serde(default, skip_serializing_if = "Option::is_none")] Option<bool>);
 
@@ -235,7 +241,7 @@ fn mounts(options: &TaskOptions) -> Vec<Mount> {
         .package
         .iter()
         .flat_map(|it| &it.mounts)
-        .map(|it| Mount(it.name.clone(), it.path.clone(), it.is_read_only))
+        .map(|it| Mount(it.source().clone(), it.path.clone(), it.is_read_only))
         .collect()
 }
 

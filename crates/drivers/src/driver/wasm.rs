@@ -64,7 +64,7 @@ fn add_temporary(shares: &mut Vec<Share>) -> io::Result<()> {
         let (owner, from) = (fs::metadata(&work)?, work.join(".cairn-tmp"));
         fs::create_dir(&from)?;
         lchown(&from, Some(owner.uid()), Some(owner.gid()))?;
-        shares.push(Share { from, to: TEMPORARY.into(), is_writable: true });
+        shares.push(Share { from, to: TEMPORARY.into(), is_host_path: false, is_writable: true });
     }
     Ok(())
 }

@@ -279,6 +279,7 @@ impl Shims {
         let configured = driver.configure(request, &machine, *is_untrusted)?;
         let artifacts = options.package.iter().flat_map(|package| &package.artifacts);
         let artifacts = artifacts.map(|artifact| package::source(artifact, &self.blobs, &self.prepared));
+        let more = options.more_volumes.iter().zip(&request.more_volumes);
         let file = LaunchFile {
             command: launch.command.clone(),
             env: launch.env.iter().cloned().chain([(MARK.to_owned(), dir.display().to_string())]).collect(),
@@ -301,6 +302,7 @@ impl Shims {
                 names: options.volumes.clone(),
                 placement: request.placement.clone(),
                 is_borrowed: !options.volumes_of.is_empty(),
+                more: more.map(|(shared, volume)| (shared.name.clone(), self.volumes.path.join(volume))).collect(),
             }),
             has_mounts: owner.is_some(),
             secrets: launch.secrets.iter().map(|(name, _)| name.clone()).collect(),

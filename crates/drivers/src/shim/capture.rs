@@ -136,7 +136,8 @@ impl Source<'_> {
                 Err(error) if has_ended || error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
-            if other.driver.volume(&other).is_some_and(|dir| dir.file_name() == self.staging.volume.file_name()) {
+            let more = other.launch.volume.iter().flat_map(|volume| &volume.more).map(|(_, dir)| dir.clone());
+            if more.chain(other.driver.volume(&other)).any(|dir| dir.file_name() == self.staging.volume.file_name()) {
                 writers.all.insert(token);
                 if !has_ended {
                     writers.running.insert(token);

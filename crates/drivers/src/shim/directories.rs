@@ -24,15 +24,16 @@ use crate::storage::volumes::{
 /// # Errors
 /// `InvalidInput` if this copy must not be used.
 pub(super) fn open(attempt: &Attempt, volume: &DirectoryVolume) -> io::Result<File> {
-    let DirectoryVolume { dir, names, placement, is_borrowed } = volume;
+    let DirectoryVolume { dir, names, placement, is_borrowed, more } = volume;
     let refused = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
+    let first = names.iter().filter(|_| *is_borrowed).map(|name| (name, dir));
+    for (name, dir) in first.chain(more.iter().map(|(name, dir)| (name, dir))) {
+        if !dir.join(DATA).join(name).is_dir() && !attempt.driver.creates_volume(attempt, name) {
+            return Err(refused(format!("the volume that it uses has no directory {name:?}")));
+        }
+    }
     if *is_borrowed {
-        let is_missing =
-            |name: &&String| !dir.join(DATA).join(name).is_dir() && !attempt.driver.creates_volume(attempt, name);
-        return match names.iter().find(is_missing) {
-            Some(name) => Err(refused(format!("the volume that it uses has no directory {name:?}"))),
-            None => File::open(dir),
-        };
+        return File::open(dir);
     }
     if !dir.try_exists()? {
         check_create(placement.as_ref()).map_err(refused)?;

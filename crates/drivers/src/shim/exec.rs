@@ -86,13 +86,29 @@ fn run(
     caller: &Caller,
 ) -> io::Result<Option<ExitStatus>> {
     let mut reader = socket.try_clone()?;
-    let start = read_input(&mut reader)?.start.filter(|start| !start.command.is_empty());
-    let start = start.ok_or(io::ErrorKind::InvalidInput)?;
+    let mut start = read_input(&mut reader)?.start.unwrap_or_default();
+    let is_container = attempt.driver.name() == cairn_model::rules::package::CONTAINER;
+    if let Some(settings) = &mut start.in_container {
+        if !is_container {
+            return Err(io::Error::other("only a container takes another user, directory or variable"));
+        }
+        start.command = std::mem::take(&mut settings.command);
+    }
+    if start.command.is_empty() {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
     // The caller confirms that it has this call's answer, and will not repeat it.
     read_input(&mut reader)?;
     let group = cgroup.and_then(|parent| Group::below(parent, &format!("exec-{number}")));
     let cgroup = group.as_ref().map(|group| &*group.path).or(cgroup);
     let mut command = child::beside(attempt, cgroup, &start.command, start.terminal.is_some());
+    if is_container {
+        let settings = &start.in_container.unwrap_or_default();
+        command.env(
+            crate::driver::container::EXEC_SETTINGS,
+            serde_json::to_string(&(&settings.user, &settings.dir, &settings.env))?,
+        );
+    }
     let terminal = start.terminal.map(|size| attach_terminal(&mut command, size, &start.term)).transpose()?;
     if terminal.is_none() {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -48,9 +48,12 @@ pub enum Local {
     Directory,
 }
 
-/// Whether a path is a regular file, or a directory that is not empty.
+/// Whether a path is a file, or a directory that is not empty. One that this user cannot read may have contents.
 pub fn has_contents(path: &Path) -> bool {
-    path.is_file() || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some())
+    match fs::read_dir(path) {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
 }
 
 /// Opens a regular file, or packs a directory into a temporary tar archive; anything else is an error.

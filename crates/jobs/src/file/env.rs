@@ -8,6 +8,7 @@ use cairn_model::limits::JOB_SPEC_BYTES_MAX;
 use cairn_model::proto::v1::{EnvVar, Secret, TaskOptions, Template};
 use cairn_model::rules::secret::{Part, SECRET_OPEN, SECRET_OPEN_ESCAPED, check_name, parts_with_secrets};
 use cairn_model::rules::template::TEMPLATE_DIR;
+use cairn_model::rules::volume::sharing;
 use serde_json::Value;
 use toml::de::{DeTable, DeValue};
 
@@ -122,7 +123,7 @@ pub(super) fn warn_of_placeholders(
         origin.warn(format!("{{{kind}:…}} stays as it is in the template {name}: write {{{{ {kind}(\"…\") }}}}"));
     }
     let ports = options.ports.iter().map(|port| variable("PORT", &port.name));
-    let mut known: Vec<String> = ports.chain(options.volumes.iter().map(|name| variable("VOLUME", name))).collect();
+    let mut known: Vec<String> = ports.chain(sharing::names(options).map(|name| variable("VOLUME", name))).collect();
     known.extend(options.templates.first().map(|_| TEMPLATE_DIR.into()));
     known.extend(env.iter().map(|var| var.name.clone()).chain(options.secrets.iter().map(|it| it.variable.clone())));
     let values = env.iter().map(|var| &var.value).chain(options.secrets.iter().map(|secret| &secret.text));
@@ -146,7 +147,7 @@ pub(super) fn warn_of_hook(origin: &dyn Origin, command: &[String], env: &[EnvVa
     let templates = options.templates.iter().map(|_| Template::default()).collect();
     warn_of_placeholders(origin, command, &names, Some(&TaskOptions { secrets, templates, ..options.clone() }));
     let mut texts = command.iter().chain(env.iter().map(|var| &var.value));
-    let volumes: Vec<String> = options.volumes.iter().map(|name| variable("VOLUME", name)).collect();
+    let volumes: Vec<String> = sharing::names(options).map(|name| variable("VOLUME", name)).collect();
     if let Some(name) = texts.find_map(|text| volumes.iter().find(|name| text.contains(*name))) {
         origin.warn(format!("update.before runs without volumes, so ${name} is not filled in for it"));
     }

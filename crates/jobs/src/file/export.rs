@@ -117,13 +117,15 @@ fn cpus(milli: u64) -> String {
 }
 
 fn of_service(
-    Service { count, spread, publish, rule, exclusive, update, on_all_workers, deployment, routes }: Service,
+    Service { count, spread, publish, rule, exclusive, update, on_all_workers, deployment, routes, restart }: Service,
 ) -> Keys {
-    let Update { parallel, canary, min_healthy_ms, deadline_ms, before, before_timeout_ms } =
+    let Update { parallel, canary, min_healthy_ms, deadline_ms, before, before_timeout_ms, stops_first, halts } =
         update.unwrap_or_default();
     let update = keys()
         .set("parallel", parallel)
         .set("canary", canary)
+        .set("stop_first", stops_first)
+        .some("rollback", halts.then_some(false))
         .some("min_healthy", min_healthy_ms.map(time))
         .amount("deadline", deadline_ms, time)
         .set("before", before)
@@ -135,8 +137,18 @@ fn of_service(
         .set("route", Vec::from_iter(routes.into_iter().map(of_route)))
         .set("rule", rule)
         .set("exclusive", exclusive)
+        .some("restart", of_restart(restart))
         .set("deployment", deployment)
         .set("update", update.0)
+}
+
+fn of_restart(restart: i32) -> Option<&'static str> {
+    use cairn_model::proto::v1::service::Restart;
+    match Restart::try_from(restart).ok()? {
+        Restart::Always => None,
+        Restart::OnFailure => Some("on-failure"),
+        Restart::Never => Some("never"),
+    }
 }
 
 fn of_route(Route { hosts, path, port, is_plain, certificate }: Route) -> Value {
@@ -251,6 +263,7 @@ fn of_options(options: TaskOptions) -> Keys {
         scheduling,
         disconnect_ms,
         volumes_of,
+        more_volumes,
         network,
         project,
         capture,
@@ -272,6 +285,7 @@ fn of_options(options: TaskOptions) -> Keys {
         .set("ports", ports)
         .set("volumes", volumes)
         .set("volumes_of", volumes_of)
+        .set("more_volumes", Table::from_iter(more_volumes.into_iter().map(|it| (it.name, it.owner.into()))))
         .some("proxy", proxy.map(|it| keys().set("address", it.address)))
         .some("capture", capture.map(of_capture))
         .and(scheduling.and_then(|rules| Table::try_from(placement::json(&rules)).ok()).map(Keys))
@@ -296,10 +310,17 @@ fn of_port(Port { name, number }: &Port, options: &TaskOptions) -> Value {
     if *number == 0 && port.0.len() == 1 { name.as_str().into() } else { port.into() }
 }
 
-fn of_network(ContainerNetwork { aliases, hostname, hosts, ports: _ }: ContainerNetwork) -> Value {
+fn of_network(
+    ContainerNetwork { aliases, hostname, hosts, ports: _, reaches_unhealthy, numbered_from }: ContainerNetwork,
+) -> Value {
     let hosts =
         hosts.iter().filter_map(|host| host.split_once('=')).map(|(name, address)| (name.into(), address.into()));
-    let network = keys().set("aliases", aliases).set("hostname", hostname).set("hosts", Table::from_iter(hosts));
+    let network = keys()
+        .set("aliases", aliases)
+        .set("hostname", hostname)
+        .set("hosts", Table::from_iter(hosts))
+        .set("reach_unhealthy", reaches_unhealthy)
+        .some("numbered_from", numbered_from);
     if network.0.is_empty() { true.into() } else { network.into() }
 }
 
@@ -354,9 +375,9 @@ fn of_package(Package { artifacts, image, wasm, mounts }: Package) -> Keys {
         None => Value::from(&*it.path),
         is_read_only => keys().set("path", &*it.path).some("read_only", is_read_only).into(),
     };
-    let targets = |Mount { name, .. }: &Mount| {
-        let mut all: Vec<Value> = mounts.iter().filter(|it| it.name == *name).map(target).collect();
-        (name.clone(), if all.len() == 1 { all.remove(0) } else { all.into() })
+    let targets = |mount: &Mount| {
+        let mut all: Vec<Value> = mounts.iter().filter(|it| it.source() == mount.source()).map(target).collect();
+        (mount.source().to_owned(), if all.len() == 1 { all.remove(0) } else { all.into() })
     };
     keys()
         .set("mounts", Table::from_iter(mounts.iter().map(targets)))

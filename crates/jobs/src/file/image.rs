@@ -45,6 +45,12 @@ pub struct ImageFile {
     /// The name with its path resolved, if it has one.
     #[serde(skip)]
     pub local: Option<String>,
+    /// What the tag is to mean, whatever its registry says.
+    #[serde(skip)]
+    pub kept: Option<cairn_model::proto::v1::PulledImage>,
+    /// The job gets the image's configuration even if that is read from a file.
+    #[serde(skip)]
+    pub is_remembered: bool,
     /// The task has a `kill_signal`, which may be the default.
     #[serde(skip)]
     pub has_kill_signal: bool,

@@ -99,6 +99,8 @@ pub(super) struct StepTaskKeys {
     volumes: Vec<String>,
     /// Instance whose volumes to use, such as "db/0".
     volumes_of: String,
+    /// For a container: further directories, each with the instance that has it, as in `{ files = "web/0" }`.
+    more_volumes: BTreeMap<String, String>,
     /// Use a private copy of one moment of those volumes. A time in place of `true` is the freeze limit.
     #[schemars(with = "Either<bool, String>")]
     capture: Option<Value>,
@@ -250,7 +252,7 @@ impl StepReader<'_> {
 
     fn read_task(&mut self, step: JobStep, mut table: Table) -> Result<JobStep, Fault> {
         let origin = self.origin;
-        let StepTaskKeys { ports, health, volumes, volumes_of, capture, template, proxy, vm } =
+        let StepTaskKeys { ports, health, volumes, volumes_of, more_volumes, capture, template, proxy, vm } =
             take_fields(&mut table)?;
         let Ports { ports, forwards, mappings } = Ports::read(ports, &table, vm.is_some(), origin)?;
         let (health, may_lack_check) = read_health(health, table.contains_key("image"))?;
@@ -267,6 +269,10 @@ impl StepReader<'_> {
             health,
             volumes,
             volumes_of,
+            more_volumes: more_volumes
+                .into_iter()
+                .map(|(name, owner)| cairn_model::proto::v1::SharedDirectory { name, owner })
+                .collect(),
             capture: super::backup::read_capture(capture)?,
             templates,
             proxy: proxy.map(|it| cairn_model::proto::v1::Proxy { address: it.address }),

@@ -23,7 +23,13 @@ pub(super) enum Targets {
 
 fn mount(name: &str, path: &str, is_read_only: Option<bool>) -> Mount {
     let path = path.strip_suffix('/').filter(|rest| !rest.is_empty()).unwrap_or(path).to_owned();
-    Mount { name: name.into(), is_read_only: is_read_only.or((path == "/").then_some(true)), path }
+    let (name, host_path) = if name.starts_with('/') { ("", name) } else { (name, "") };
+    Mount {
+        name: name.into(),
+        host_path: host_path.into(),
+        is_read_only: is_read_only.or((path == "/").then_some(true)),
+        path,
+    }
 }
 
 pub(super) fn mounts(all: impl IntoIterator<Item = (String, Targets)>) -> Vec<Mount> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use cairn_model::error::{Context, Fault};
 use cairn_model::limits::INSTANCES_MAX;
 use cairn_model::proto::v1::health_check::Way;
+use cairn_model::proto::v1::service::Restart;
 use cairn_model::proto::v1::{HealthCheck, HealthProgram, Service, Update};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -122,6 +123,10 @@ struct UpdateFile {
     before: Option<Vec<String>>,
     /// Time limit of that command. Default: the job's `timeout`, which also ends every instance.
     before_timeout: Option<Amount>,
+    /// Stop each instance before its successor starts. Unlike with `exclusive`, it outlives its worker's lease.
+    stop_first: bool,
+    /// With false, a failed update halts, and its instances keep trying. Default: true.
+    rollback: Option<bool>,
 }
 
 fn instances(text: &str, least: u32) -> Result<u32, String> {
@@ -138,6 +143,8 @@ fn read_update(file: UpdateFile) -> Result<Option<Update>, Fault> {
         canary: Amount::read("update.canary", file.canary.as_ref(), |text| instances(text, 0))?.unwrap_or(0),
         min_healthy_ms: millis("update.min_healthy", file.min_healthy, span_or_off)?,
         deadline_ms: millis("update.deadline", file.deadline, span)?.unwrap_or(0),
+        stops_first: file.stop_first,
+        halts: file.rollback == Some(false),
         before: file.before.unwrap_or_default(),
         before_timeout_ms: millis("update.before_timeout", file.before_timeout, span)?.unwrap_or(0),
     };
@@ -170,6 +177,9 @@ pub(super) struct ServiceKeys {
     rule: String,
     /// An instance never runs beside its replacement.
     exclusive: bool,
+    /// With "on-failure", exit status 0 finishes a service with one instance; with "never", any exit of its program
+    /// does. Default: "always".
+    restart: Option<String>,
     /// How a new version replaces the instances.
     update: Option<UpdateFile>,
     /// Port on which the instances serve durable objects and workflows.
@@ -187,7 +197,8 @@ struct InitialCount {
 /// Takes the settings of a service, if the table has any. Also returns whether the count is only an initial one.
 pub(super) fn take_service(table: &mut Table) -> Result<(Option<Service>, bool), Fault> {
     let keys_before = table.len();
-    let ServiceKeys { count, spread, publish, route, rule, exclusive, update, deployment } = take_fields(table)?;
+    let ServiceKeys { count, spread, publish, route, rule, exclusive, restart, update, deployment } =
+        take_fields(table)?;
     if table.len() == keys_before {
         return Ok((None, false));
     }
@@ -206,6 +217,15 @@ pub(super) fn take_service(table: &mut Table) -> Result<(Option<Service>, bool),
         .or(on_all_workers.then_some(0))
         .ok_or_else(|| Fault::new(format!("count = {written}: write {choices}")))?;
     let update = read_update(update.unwrap_or_default())?;
+    let restart = match restart.as_deref() {
+        None | Some("always") => Restart::Always,
+        Some("on-failure") => Restart::OnFailure,
+        Some("never") => Restart::Never,
+        Some(other) => return Err(Fault::new(format!("restart = {other:?}: write always, on-failure or never"))),
+    };
+    if restart != Restart::Always && count > 1 {
+        return Err(Fault::new(format!("restart: only a service with one instance can finish, and count is {count}")));
+    }
     let deployment = read_deployment(deployment)?;
     Ok((
         Some(Service {
@@ -217,6 +237,7 @@ pub(super) fn take_service(table: &mut Table) -> Result<(Option<Service>, bool),
             exclusive,
             update,
             deployment,
+            restart: restart.into(),
             routes: route::read_all(route)?,
         }),
         written.is_table(),

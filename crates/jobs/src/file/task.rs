@@ -78,7 +78,7 @@ pub struct SpecFile {
     #[schemars(with = "Either<String, WasmFile>")]
     wasm: Option<Short<WasmFile>>,
     /// Where a container or WebAssembly program sees each volume, artifact or template: a path, a table, or a list of
-    /// those.
+    /// those. A key that begins with / is a path of the worker.
     mounts: BTreeMap<String, Targets>,
     /// Gives a container its own network.
     #[schemars(with = "Either<bool, network::NetworkFile>")]

@@ -77,6 +77,8 @@ pub struct LaunchRequest {
     pub inputs: Option<TemplateInputs>,
     /// The interface of a VM or a container in a private network.
     pub interface: Option<Interface>,
+    /// The name of the volume for each of the options' `more_volumes`.
+    pub more_volumes: Vec<String>,
 }
 
 impl LaunchRequest {
@@ -88,7 +90,7 @@ impl LaunchRequest {
         inputs: Option<TemplateInputs>,
         interface: Option<Interface>,
     ) -> Self {
-        Self { launch, options, placement, inputs, interface }
+        Self { launch, options, placement, inputs, interface, more_volumes: Vec::new() }
     }
 }
 
@@ -135,7 +137,7 @@ impl FirstRendering {
 impl From<Launch> for LaunchRequest {
     fn from(launch: Launch) -> Self {
         let options = TaskOptions { guest: launch.guest.clone(), ..TaskOptions::default() };
-        Self { options, launch, placement: None, inputs: None, interface: None }
+        Self { options, launch, placement: None, inputs: None, interface: None, more_volumes: Vec::new() }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod actors;
 mod backups;
+mod projects;
 mod routes;
 mod runs;
 
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 pub use self::actors::*;
 pub use self::backups::*;
+pub use self::projects::*;
 pub use self::routes::*;
 pub use self::runs::*;
 

@@ -40,7 +40,10 @@ pub fn freeze_limit(capture: &Capture) -> Duration {
 
 /// Whether some instance of a job has a volume of its own.
 pub fn has_volumes(spec: &JobSpec) -> bool {
-    vm::of(spec).is_some() || service::owns_volume(spec, service::lender(spec).map_or(0, |(_, place)| place))
+    vm::of(spec).is_some()
+        || service::owns_volume(spec, service::lender(spec).map_or(0, |(_, place)| place))
+        || spec.service.is_some()
+            && super::volume::sharing::owners_of_job(spec).iter().any(|owner| job_of(owner) == spec.name)
 }
 
 /// The job of an instance such as `db/0`, or of a VM.

@@ -110,6 +110,8 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::ReportAway(report) => service::check_away(report),
         command::Kind::Repair(repair) => damage::check(repair).map(drop),
         command::Kind::ChangeSecret(change) => super::secret::check_change(change),
+        command::Kind::PutProject(put) => super::project::check_put(put),
+        command::Kind::AllowPath(request) => super::host_path::check_allow(request),
         command::Kind::ChangeRoutes(change) => super::route::check_change(change),
         command::Kind::RunBackup(request) => super::backup::check_request(request),
         command::Kind::ReportReturn(report) => super::restore::check_return(report),

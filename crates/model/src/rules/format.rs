@@ -81,6 +81,10 @@ pub const BACKUPS: u32 = 9;
 pub const HELD_RESTORES: u32 = 9;
 /// The first format with routes, and in which fixed ports return to their workers.
 pub const ROUTES: u32 = 9;
+/// The first format with rows of projects, paths of workers, and services that finish, stop first or halt.
+pub const PROJECTS: u32 = 9;
+/// The first format in which a volume moves with the services that share it.
+pub const SHARED_MOVES: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

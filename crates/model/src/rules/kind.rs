@@ -202,6 +202,8 @@ use self::Visibility::Visible;
         Kind::ReportReturn(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
         Kind::ChangeRestore(_)   => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::ChangeRoutes(_)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
+        Kind::PutProject(it)     => row(User,                                     of_project(it), Applied, Single,  SHORT,           Visible, 9),
+        Kind::AllowPath(_)       => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::PutOrder(_)        => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
@@ -231,6 +233,7 @@ fn of_job(put: &PutJob) -> u32 {
         || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
         () if !super::route::of(spec).is_empty() => format::ROUTES,
+        () if spec.service.as_ref().is_some_and(service::needs_projects) => format::PROJECTS,
         () if spec.backup.is_some() => format::BACKUPS,
         () if options().any(|it| task::understanding(Some(it)) >= task::SECRETS) => format::SECRETS,
         () if options().any(|it| task::understanding(Some(it)) >= task::DISCONNECT) => format::DISCONNECT,
@@ -244,6 +247,10 @@ fn of_job(put: &PutJob) -> u32 {
 
 fn of_secret(change: &ChangeSecret) -> Growth {
     if change.verb() == change_secret::Verb::Set { Growth::Tasks } else { Growth::None }
+}
+
+fn of_project(put: &crate::proto::v1::PutProject) -> Growth {
+    if put.deletes { Growth::None } else { Growth::Tasks }
 }
 
 fn of_status(set: &SetWorkerStatus) -> u32 {

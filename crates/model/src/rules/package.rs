@@ -115,7 +115,7 @@ pub(super) fn is_of_format_8(package: &Package) -> bool {
         || package.mounts.iter().any(|mount| mount.is_read_only.is_some())
 }
 
-fn is_mount_point(path: &str) -> bool {
+pub(super) fn is_mount_point(path: &str) -> bool {
     let is_part = |part: &str| !["", ".", ".."].contains(&part) && !part.contains('\0');
     path.strip_prefix('/').is_some_and(|path| path.split('/').all(is_part))
 }
@@ -251,7 +251,8 @@ fn check_mounts(package: &Package, options: &TaskOptions) -> Result<(), Reject> 
     use crate::proto::v1::artifact::Kind;
     check_count("mounts", package.mounts.len(), ARTIFACTS_MAX)?;
     for (at, mount) in package.mounts.iter().enumerate() {
-        let (name, path) = (&mount.name, &mount.path);
+        let name = mount.source();
+        let path = &mount.path;
         let refuse = |why: &str| invalid("mounts", format!("{name} = {path:?}; {why}"));
         let is_root_of_wasm = path == "/" && package.wasm.is_some() && mount.is_read_only.is_some();
         if !is_mount_point(path) && !is_root_of_wasm {
@@ -260,9 +261,17 @@ fn check_mounts(package: &Package, options: &TaskOptions) -> Result<(), Reject> 
         if package.mounts[..at].iter().any(|other| other.path == *path) {
             return refuse("another mount has that path");
         }
+        if !mount.host_path.is_empty() {
+            super::host_path::check("mounts", name)?;
+            if package.image.is_none() || !mount.name.is_empty() {
+                return refuse("only a container mounts a path of its worker");
+            }
+            continue;
+        }
         let artifact = package.artifacts.iter().find(|artifact| artifact.name == *name);
         let template = options.templates.iter().find(|template| template.name == *name);
-        let is_directory = match (options.volumes.contains(name), artifact, template) {
+        let is_directory = match (super::volume::sharing::names(options).any(|other| other == name), artifact, template)
+        {
             (false, None, None) => return refuse("the task has no volume, artifact or template of that name"),
             (true, None, None) => true,
             (true, ..) => return refuse("a volume and a file have that name"),

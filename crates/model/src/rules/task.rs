@@ -40,6 +40,8 @@ pub const SECRETS: u32 = 5;
 pub const BACKUPS: u32 = 5;
 /// The capability level for the proxy, for forwarded ports and for answering the probes of tunnels.
 pub const ROUTES: u32 = 5;
+/// The capability level for `more_volumes`, for paths of the worker and for the names of instances.
+pub const PROJECTS: u32 = 5;
 
 /// The capability level that a worker needs to run a task with these options.
 pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
@@ -48,6 +50,7 @@ pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
         Some(options) if options.capture.is_some() || options.backup.is_some() => BACKUPS,
         Some(options) if super::route::is_needed(options) => ROUTES,
         Some(options) if super::secret::used(options).next().is_some() => SECRETS,
+        Some(options) if needs_projects(options) => PROJECTS,
         Some(options) if is_of_format_8(options) => DISCONNECT,
         Some(options) if is_of_format_7(options) => VOLUMES,
         Some(v1::TaskOptions { secrets, ports, health: None, lasts: false, guest: None, limits: None, .. })
@@ -57,6 +60,12 @@ pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
         }
         Some(_) => SERVICES,
     }
+}
+
+fn needs_projects(options: &v1::TaskOptions) -> bool {
+    !options.more_volumes.is_empty()
+        || super::host_path::mounts(options).next().is_some()
+        || options.network.as_ref().is_some_and(|it| it.reaches_unhealthy || it.numbered_from.is_some())
 }
 
 fn is_of_format_8(options: &v1::TaskOptions) -> bool {
@@ -251,6 +260,7 @@ pub fn check_options(options: Option<&v1::TaskOptions>) -> Result<(), Reject> {
     }
     template::check(&options.templates, options.image().is_some())?;
     super::backup::check_options(options)?;
+    super::volume::sharing::check(options)?;
     package::check(options)?;
     options.scheduling.iter().try_for_each(scheduling::check)?;
     if !options.project.is_empty() {

@@ -35,7 +35,8 @@ impl exec_server::Exec for ExecService {
         let mut rest = request.into_inner();
         let first = rest.message().await?.unwrap_or_default();
         let start = first.start.clone().unwrap_or_default();
-        let spec = TaskSpec { command: start.command, ..Default::default() };
+        let spec =
+            TaskSpec { command: start.in_container.map_or(start.command, |it| it.command), ..Default::default() };
         task::check_submitted(Some(&spec)).map_err(|reject| Status::invalid_argument(reject.to_string()))?;
         let input = messages(first, rest);
         let token = start.token;

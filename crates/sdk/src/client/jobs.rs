@@ -20,7 +20,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]. A conflict if the version differs, or a run of the job has not ended.
     pub async fn put_job(&self, spec: JobSpec, replaces: Option<u64>) -> Result<PutJobReply, ClientError> {
-        let put = Kind::PutJob(PutJob { spec: Some(spec), replaces });
+        let put = Kind::PutJob(PutJob { spec: Some(spec), replaces, knows_format: cairn_model::rules::format::NEWEST });
         self.check_understood(&put).await?;
         match self.execute(put).await? {
             reply::Kind::PutJob(reply) => Ok(reply),

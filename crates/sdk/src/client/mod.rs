@@ -21,6 +21,7 @@ mod networks;
 mod objects;
 mod outage;
 mod overview;
+mod projects;
 mod routes;
 mod secrets;
 mod tasks;

@@ -50,7 +50,7 @@ impl Client {
         let file =
             File { hash: hex(digest(&SHA256, &bytes).as_ref()), bytes: bytes.len() as u64, name: "app.wasm".into() };
         let (spec, replaces) = self.wasm_application(name, file.clone()).await?;
-        job::check_put(&PutJob { spec: Some(spec.clone()), replaces: None }).map_err(ClientError::Rejected)?;
+        job::check_put(&PutJob { spec: Some(spec.clone()), ..Default::default() }).map_err(ClientError::Rejected)?;
         if let Some(it) = self.plan_job(spec.clone()).await?.unplaceable.iter().find(|it| it.is_permanent) {
             return Err(conflict(format!("no worker can run {name}: {}", it.why)));
         }

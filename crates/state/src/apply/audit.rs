@@ -110,6 +110,16 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             None => return Ok(None),
         },
         Kind::ChangeSecret(it) => entry(&format!("secret {}", words(it.verb().as_str_name(), "VERB_")), &it.name, ""),
+        Kind::PutProject(put) => {
+            let verb = if put.deletes { "project forget" } else { "project remember" };
+            entry(verb, put.project.as_ref().map_or("", |project| &project.name), "")
+        }
+        Kind::AllowPath(request) => {
+            let v1::HostPath { namespace, path, is_read_only } = &request.path.clone().unwrap_or_default();
+            let verb = if request.revokes { "worker revoke-path" } else { "worker allow-path" };
+            let access = if *is_read_only { ", read-only" } else { "" };
+            entry(verb, request.worker.to_string(), format!("{path} for {namespace}{access}"))
+        }
         Kind::ChangeRoutes(request) => match &request.change {
             Some(v1::change_routes::Change::Grant(it)) => entry("route grant", &it.domain, &it.namespace),
             Some(v1::change_routes::Change::Revoke(it)) => entry("route revoke", &it.domain, &it.namespace),

@@ -1,5 +1,6 @@
-//! Keeps the fields of a later format from taking effect before that format begins.
+//! Keeps the fields of a later format from taking effect before that format begins, and older clients from losing them afterwards.
 
+use cairn_model::error::Fault;
 use cairn_model::proto::v1;
 use cairn_model::rules::format::{ACTORS, CONTAINMENT, SECRETS};
 
@@ -88,16 +89,52 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
     }
 }
 
+/// Completes the put of an older client. This comes before all checks, which must see the whole job.
+pub(crate) fn keep_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) -> Result<(), Fault> {
+    if apply.has(SECRETS)
+        && let Some(v1::command::Kind::PutJob(put)) = &mut command.kind
+        && put.knows_format < SECRETS
+        && let Some(replaced) = put.replaces
+        && let Ok(spec) = cairn_model::rules::job::check_spec(put.spec.as_ref())
+        && let Some(stored) = crate::rows::job::version(&apply.rows, &spec.name, replaced)?
+        && let Some(whole) = restore_format_9(spec, stored)
+    {
+        put.spec = Some(whole);
+    }
+    Ok(())
+}
+
+/// What an older client means by `spec`, if it has made that by reading `stored` and at most changing the count. Taken as it
+/// is, the put would end the job's backups and routes.
+fn restore_format_9(spec: &v1::JobSpec, mut stored: v1::JobSpec) -> Option<v1::JobSpec> {
+    if let Some((service, wanted)) = stored.service.as_mut().zip(spec.service.as_ref()) {
+        service.count = wanted.count;
+    }
+    let [mut as_read, as_sent] = [&stored, spec].map(|spec| {
+        let put = v1::PutJob { spec: Some(spec.clone()), ..Default::default() };
+        v1::Command { kind: Some(v1::command::Kind::PutJob(put)), ..Default::default() }
+    });
+    drop_format_9(&mut as_read);
+    (as_read == as_sent).then_some(stored)
+}
+
 fn drop_format_9(command: &mut v1::Command) {
     let of_manifest = |manifest: &mut v1::Manifest| {
         manifest.first_name.clear();
         manifest.release = 0;
+        manifest.imported.clear();
     };
     let of_options = |options: &mut v1::TaskOptions| {
         options.secrets.iter_mut().for_each(|secret| secret.name.clear());
         options.capture = None;
         options.backup = None;
         options.proxy = None;
+        options.more_volumes.clear();
+        options.package.iter_mut().flat_map(|package| &mut package.mounts).for_each(|mount| mount.host_path.clear());
+        if let Some(network) = &mut options.network {
+            network.reaches_unhealthy = false;
+            network.numbered_from = None;
+        }
         for mapping in options.network.iter_mut().flat_map(|network| &mut network.ports) {
             mapping.is_everywhere = false;
             mapping.has_ipv6 = false;
@@ -114,7 +151,14 @@ fn drop_format_9(command: &mut v1::Command) {
             spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);
             spec.backup = None;
             spec.acme = None;
-            spec.service.iter_mut().for_each(|service| service.routes.clear());
+            if let Some(service) = &mut spec.service {
+                service.routes.clear();
+                service.restart = 0;
+                if let Some(update) = &mut service.update {
+                    update.stops_first = false;
+                    update.halts = false;
+                }
+            }
         }
         Some(v1::command::Kind::ChangeInstances(v1::ChangeInstances { status: Some(status), .. })) => {
             status.homes.clear();

@@ -355,7 +355,8 @@ pub(crate) fn end_attempt(apply: &mut Apply<'_>, task: &mut Task, exit: Exit) ->
         service::keep_room(apply, task, &exit)?;
     }
     go(apply, task, Some(from), to)?;
-    volume::on_attempt_ended(apply, task)
+    volume::on_attempt_ended(apply, task)?;
+    super::job::finish_if_over(apply, task, exit)
 }
 
 /// The exponential backoff after `times` failures or losses.

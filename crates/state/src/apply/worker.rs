@@ -236,6 +236,7 @@ fn wish(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<Result<(
         worker.drain_id = 0;
     } else if request.moves_volumes {
         worker.drain_id = drain::draw_id(apply);
+        worker.moves_sharers = apply.has(format::SHARED_MOVES);
     }
     match worker.status() {
         WorkerStatus::Offline => save::worker(apply, &worker)?,

@@ -14,8 +14,9 @@ use crate::apply::namespace::blobs;
 use crate::apply::session::{self, Begin};
 use crate::apply::workflow::{self, object};
 use crate::apply::{
-    self, Apply, access, actor, alarm, assign, audit, auth, calendar, damage, disconnect, event, executor, job, kv,
-    lease, network, newer_fields, repair, restore, route, secret, service, task, tuple, upgrade, volume, worker,
+    self, Apply, access, actor, alarm, assign, audit, auth, calendar, damage, disconnect, event, executor, host_path,
+    job, kv, lease, network, newer_fields, project, repair, restore, route, secret, service, task, tuple, upgrade,
+    volume, worker,
 };
 use crate::command::{is_put_off, refusal, shorten_refusal};
 use crate::rows::credential;
@@ -32,6 +33,7 @@ pub(crate) fn execute(apply: &mut Apply<'_>, encoded: &Bytes, meter: Option<&dyn
     let mut command = v1::Command::decode(encoded.clone()).context(|| "decode a command of the log".into())?;
     newer_fields::drop_newer_fields(apply, &mut command);
     let read_before = apply.budget.read();
+    newer_fields::keep_newer_fields(apply, &mut command)?;
     let reply = execute_decoded(apply, &command);
     meter::note_work(encoded.len() as u64 + apply.budget.read().saturating_sub(read_before));
     if let Some((meter, began)) = meter.zip(began) {
@@ -217,6 +219,8 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
         command::Kind::ReportVolumes(report) => answer(volume::report(apply, report)?, reply::Kind::ReportVolumes),
         command::Kind::DecideCopy(decide) => answer(volume::decide(apply, decide)?, reply::Kind::DecideCopy),
         command::Kind::ChangeNetwork(change) => answer(network::change(apply, change)?, reply::Kind::ChangeNetwork),
+        command::Kind::PutProject(it) => answer(project::put(apply, it)?, reply::Kind::PutProject),
+        command::Kind::AllowPath(it) => answer(host_path::allow(apply, it)?, reply::Kind::AllowPath),
         command::Kind::ChangeRoutes(it) => answer(route::change(apply, user, it)?, reply::Kind::ChangeRoutes),
         command::Kind::PutOrder(it) => answer(route::put_order(apply, it)?, reply::Kind::PutOrder),
         command::Kind::RunBackup(it) => answer(volume::backups::run(apply, it)?, reply::Kind::RunBackup),

@@ -45,6 +45,7 @@ fn holds<'a>(worker: &'a Worker, task: &'a Task) -> impl Iterator<Item = &'a Hol
 fn foreign_reserves<'a>(worker: &'a Worker, task: &'a Task) -> impl Iterator<Item = &'a RollbackReserve> {
     worker.rollback_reserves.iter().filter(|reserve| match &*reserve.volume {
         "" => reserve.job != task.job,
+        volume if reserve.is_shared && task.borrowed.as_ref().is_some_and(|it| it.volume == volume) => false,
         volume => task.instance.as_ref().is_none_or(|instance| instance.volume != volume),
     })
 }

@@ -24,7 +24,8 @@ pub fn group(task: &Task) -> Option<&Group> {
 /// Whether a task may be stopped for another. Those that cannot start again elsewhere, or at all, may not.
 pub fn is_preemptible(task: &Task) -> bool {
     let is_rerun = task.options.as_ref().is_none_or(|options| !options.no_rerun);
-    is_rerun && !service::has_volume(task) && (task.is_batch() || task.instance.is_some())
+    let has_data = service::has_volume(task) || service::writes_host_path(task);
+    is_rerun && !has_data && (task.is_batch() || task.instance.is_some())
 }
 
 /// The worker that holds room for a pending task; 0 if none does.

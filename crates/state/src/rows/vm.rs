@@ -38,6 +38,9 @@ pub(crate) fn check_put(job: &Job, before: &JobSpec, spec: &JobSpec) -> Result<(
 
 /// Whether a worker has the disk that a task needs, or may create it.
 pub fn is_at_home(task: &Task, worker: &Worker) -> bool {
+    if task.more_borrowed.iter().any(|borrowed| !borrowed.waits_for.is_empty() || borrowed.home != worker.id) {
+        return false;
+    }
     if let Some(borrowed) = &task.borrowed {
         return borrowed.waits_for.is_empty() && borrowed.home == worker.id;
     }

@@ -101,9 +101,10 @@ pub fn remaining(worker: &Worker) -> Resources {
     room::remaining_for(worker, &Task::default())
 }
 
-/// The features that a task needs, and a worker lacks.
+/// The features and the paths that a task needs, and a worker lacks.
 pub fn missing_features(worker: &Worker, task: &Task) -> Vec<String> {
-    task::features(task).filter(|name| !worker.features.iter().any(|has| has == name)).map(String::from).collect()
+    let features = task::features(task).filter(|name| !worker.features.iter().any(|has| has == name));
+    features.map(String::from).chain(cairn_model::rules::host_path::missing(worker, task)).collect()
 }
 
 /// Whether `wanted` fits into `remaining` in every dimension.

@@ -20,6 +20,8 @@ pub(crate) const REVOKED: TableOf<NodeId, Plain<u64>> = TableOf::new(Table::Revo
 pub(crate) const AUDIT: TableOf<u64, Proto<AuditRecord>> = TableOf::new(Table::Audit);
 /// Namespaces by name. `default` exists even without a row.
 pub const NAMESPACE_ROWS: TableOf<&str, Proto<Namespace>> = TableOf::new(Table::Namespaces);
+/// What Compose projects remember.
+pub(crate) const PROJECTS: TableOf<ProjectKey, Proto<cairn_model::proto::v1::Project>> = TableOf::new(Table::Projects);
 /// For each namespace, what its live tasks without a job reserve.
 pub(crate) const TASK_USAGE: TableOf<&str, Proto<Usage>> = TableOf::new(Table::TaskUsage);
 /// The runs and stored bytes of each namespace.
@@ -44,4 +46,9 @@ key! {
 key! {
     /// A secret, by its name within its namespace.
     struct SecretKey<'a> { namespace: &'a str, name: &'a str }
+}
+
+crate::storage::key! {
+    /// A project of a namespace.
+    struct ProjectKey<'a> { namespace: &'a str, name: &'a str }
 }

@@ -53,6 +53,8 @@ codes! {
         => format!("a grant of {domain} to namespace {namespace}");
     OrderNotFound { host: &'a str } = "order_not_found", Reject::NotFound
         => format!("a route for {host} whose certificate the cluster orders");
+    HostPathNotFound { path: &'a str, namespace: &'a str } = "host_path_not_found", Reject::NotFound
+        => format!("the path {path} among those that this worker allows for namespace {namespace}");
     TooManyRoutes { count: u64, limit: u64 } = "too_many_routes", Reject::Conflict
         => format!("the cluster would have {count} routes; at most {limit}");
     ProxyNeedsRoot { job: &'a str } = "proxy_needs_root", Reject::Conflict

@@ -1,11 +1,13 @@
 //! `cairn volume export` and `import`. [`cairn_drivers::storage::tree::archive`] has the format of the file.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_drivers::storage::tree::Layout;
 use cairn_drivers::storage::tree::archive::{Reader, Writer};
+use cairn_drivers::storage::tree::local::Directories;
 use cairn_drivers::storage::user_files::NewFile;
 use cairn_model::error::{Context, Fault, Reject};
 use cairn_model::ids::NodeId;
@@ -15,9 +17,10 @@ use cairn_model::proto::v1::{
     DecideCopy, DescribeVolume, GetJobReply, Manifest, ReadVolume, Task, Volume, VolumeContents, VolumeCopy,
     VolumePiece, Worker, WorkerCopy, WorkerStatus, WriteVolume,
 };
+use cairn_model::rules::route::options_of;
 use cairn_model::rules::service::{instance_of, volume_names};
 use cairn_model::rules::task::{TREES, is_ended, name};
-use cairn_model::rules::volume::{name_prefix, tree};
+use cairn_model::rules::volume::{name_prefix, sharing, tree};
 use cairn_model::rules::{format, namespace};
 use cairn_model::transfer::checksum;
 use cairn_sdk::client::{Client, ClientError};
@@ -148,15 +151,75 @@ pub(super) async fn export(client: &Client, owner: &str, path: &Path) -> Result<
     Ok(stream.bytes)
 }
 
-/// Gives an instance that does not run a volume with the directories in a file. Returns its worker. The volume that it
+/// What an import reads.
+pub(crate) enum Input<'a> {
+    Archive(&'a Path),
+    /// By their names in the volume.
+    Directories(&'a BTreeMap<String, PathBuf>),
+}
+
+/// An [`Input`] that was listed.
+enum Contents {
+    Archive(Reader),
+    Directories(Directories),
+}
+
+impl Contents {
+    fn layout(&self) -> &Layout {
+        match self {
+            Self::Archive(archive) => &archive.layout,
+            Self::Directories(directories) => &directories.layout,
+        }
+    }
+
+    fn read(&self, offset: u64) -> std::io::Result<Bytes> {
+        match self {
+            Self::Archive(archive) => archive.read(offset, FILE_PIECE_BYTES),
+            Self::Directories(directories) => directories.read(offset, FILE_PIECE_BYTES),
+        }
+    }
+}
+
+/// Opens an archive, and checks it against the job that gets it.
+fn open_archive(path: &Path, job: &str, reply: &GetJobReply) -> Result<Reader, String> {
+    let archive = Reader::open(path).map_err(|error| error.to_string())?;
+    let spec = job::newest(reply);
+    let found = archive.layout.names();
+    let wanted = Vec::from_iter(spec.service.as_ref().and(options_of(&spec)).into_iter().flat_map(sharing::names));
+    if reply.job.is_none() {
+        tell!(
+            "warning: there is no job {job} yet; a service of that name finds these volumes: {:.200}",
+            found.join(", ")
+        );
+    } else if let Some(missing) = volume_names(&spec).iter().find(|name| !found.contains(name)) {
+        let has = format!("it has no directory {missing:?} at its top, only {:.200}", found.join(", "));
+        if wanted.iter().all(|name| !found.contains(name)) {
+            return Err(has);
+        }
+        tell!("warning: {has}; that one starts empty");
+    } else if wanted.is_empty() {
+        return Err(format!("the job {job} has no volumes"));
+    }
+    if !archive.is_verified {
+        let (entries, bytes) = (archive.layout.entry_count(), archive.layout.files[1].bytes);
+        tell!("warning: {} has no checksum; it has {entries} entries, with {bytes} bytes", path.display());
+    }
+    Ok(archive)
+}
+
+/// Gives an instance that does not run a volume with some directories. Returns its worker. The volume that it
 /// `replaces` is deleted only once the new one is whole.
-pub(super) async fn import(
+pub(crate) async fn import(
     client: &Client,
     owner: &str,
-    path: &Path,
+    input: Input<'_>,
     (worker, replaces): (Option<NodeId>, bool),
 ) -> Result<u64, Failure> {
-    let refuse = |why: String| Failure::Refused(format!("{} cannot be imported for {owner}: {why}", path.display()));
+    let source = match input {
+        Input::Archive(path) => path.display().to_string(),
+        Input::Directories(paths) => Vec::from_iter(paths.values().map(|it| it.display().to_string())).join(", "),
+    };
+    let refuse = |why: String| Failure::Refused(format!("{source} cannot be imported for {owner}: {why}"));
     let (job, place) =
         instance_of(owner).ok_or_else(|| refuse("name an instance of a service, such as db/0".into()))?;
     let invalid = |reject: Reject| refuse(reject.to_string());
@@ -176,31 +239,27 @@ pub(super) async fn import(
     };
     let (old, reply) = check().await?;
     let worker = target(client, worker, old.map_or(0, |old| old.home)).await?.map_err(refuse)?;
-    let archive = Reader::open(path).map_err(|error| refuse(error.to_string()))?;
-    let (spec, found) = (job::newest(&reply), archive.layout.names());
-    if reply.job.is_none() {
-        tell!(
-            "warning: there is no job {job} yet; a service of that name finds these volumes: {:.200}",
-            found.join(", ")
-        );
-    } else if let Some(missing) = volume_names(&spec).iter().find(|name| !found.contains(name)) {
-        let has = format!("it has no directory {missing:?} at its top, only {:.200}", found.join(", "));
-        if volume_names(&spec).iter().all(|name| !found.contains(name)) {
-            return Err(refuse(has));
+    // An older worker would not report the names, by which a project finds its directories.
+    let is_old = |it: &Worker| it.id == worker && it.understands < cairn_model::rules::task::PROJECTS;
+    if matches!(input, Input::Directories(_)) && client.list_workers().await?.iter().any(is_old) {
+        return Err(refuse(format!("worker {worker} must be upgraded for this")));
+    }
+    let mut manifest = Manifest { generation: 1, ..Manifest::default() };
+    let contents = match input {
+        Input::Archive(path) => {
+            let archive = open_archive(path, job, &reply).map_err(refuse)?;
+            manifest.owner.clone_from(&archive.description.owner);
+            Contents::Archive(archive)
         }
-        tell!("warning: {has}; that one starts empty");
-    } else if volume_names(&spec).is_empty() {
-        return Err(refuse(format!("the job {job} has no volumes")));
-    }
-
-    if !archive.is_verified {
-        let (entries, bytes) = (archive.layout.entry_count(), archive.layout.files[1].bytes);
-        tell!("warning: {} has no checksum; it has {entries} entries, with {bytes} bytes", path.display());
-    }
+        Input::Directories(paths) => {
+            Contents::Directories(Directories::open(paths.clone()).map_err(|error| refuse(error.to_string()))?)
+        }
+    };
 
     let name = format!("{}{}", name_prefix(job, place), cairn_sys::wall_ms());
-    let (layout, user) = (&archive.layout, archive.description.owner.clone());
-    let manifest = Manifest { generation: 1, used_bytes: layout.used_bytes(), owner: user, ..Manifest::default() };
+    let layout = contents.layout();
+    manifest.used_bytes = layout.used_bytes();
+    manifest.imported = layout.volume_names();
     let begin = Step::Begin(VolumeContents { manifest: Some(manifest.clone()), files: layout.files.to_vec() });
     client.write_volume(WriteVolume { worker, name: name.clone(), step: Some(begin) }).await.map_err(|error| {
         refuse(match error {
@@ -209,7 +268,7 @@ pub(super) async fn import(
         })
     })?;
     let left = format!("to remove what has arrived: cairn volume discard {name} --worker {worker}");
-    let copy = upload(client, (worker, &name), &archive, manifest).await;
+    let copy = upload(client, (worker, &name), &contents, manifest).await;
     let copy = copy.map_err(|failure| refuse(format!("worker {worker}: {failure}; {left}")))?;
     let adopt = async {
         if let (Some(old), _) = check().await? {
@@ -241,17 +300,17 @@ async fn target(client: &Client, named: Option<NodeId>, home: u64) -> Result<Res
 async fn upload(
     client: &Client,
     (worker, name): (u64, &str),
-    archive: &Reader,
+    contents: &Contents,
     manifest: Manifest,
 ) -> Result<VolumeCopy, Failure> {
     let request = |step| WriteVolume { worker, name: name.into(), step: Some(step) };
-    let (layout, mut bar) = (&archive.layout, Bar::start());
+    let (layout, mut bar) = (contents.layout(), Bar::start());
     let patient = client.with_timeout(TREE_TIMEOUT).with_attempt_timeout(TREE_TIMEOUT);
     for file in &layout.files {
         for offset in (0..file.bytes).step_by(FILE_PIECE_BYTES) {
             let data: Bytes = match tree::is_index(&file.name) {
                 true => layout.index.slice(offset as usize..layout.index.len().min(offset as usize + FILE_PIECE_BYTES)),
-                false => archive.read(offset, FILE_PIECE_BYTES).context(|| "read the archive".into())?,
+                false => contents.read(offset).context(|| "read the files".into())?,
             };
             let piece = Some(VolumePiece { sha256: checksum(offset, &data), offset, data, is_last: false });
             // The first piece of the stream creates all directories.
@@ -259,6 +318,9 @@ async fn upload(
             client.write_volume(request(Step::Write(Piece { file: Some(file.clone()), piece }))).await?;
             bar.show(offset, layout.files[1].bytes.max(file.bytes));
         }
+    }
+    if let Contents::Directories(directories) = contents {
+        directories.check_unchanged().context(|| "read the files".into())?;
     }
     patient.write_volume(request(Step::Commit(manifest))).await?;
     for _ in 0..POLLS_MAX {

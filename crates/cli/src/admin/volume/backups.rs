@@ -60,6 +60,11 @@ pub(super) async fn store(connection: &Connection, client: &Client, owner: &str)
     Ok(())
 }
 
+/// Backs a volume up, and leaves standard output alone. `owner` includes its namespace.
+pub(crate) async fn store_quietly(client: &Client, owner: String) -> Result<(), Failure> {
+    run(client, RunBackup { verb: BackupVerb::Store.into(), owner, ..RunBackup::default() }).await.map(drop)
+}
+
 impl Selection {
     pub(super) async fn list(&self, connection: &Connection) -> Result<(), Failure> {
         let (client, request) = self.request(connection, BackupVerb::List).await?;
@@ -125,7 +130,14 @@ impl Restore {
             (Some(_), None) => {
                 words += &format!("\nthere is no job {job} yet; deploy it, and it starts on this volume")
             }
-            (Some(_), Some(row)) if row.stopped => words += &format!("\nto start it: cairn job start {job}"),
+            (Some(_), Some(row)) if row.stopped => {
+                words += &format!("\nto start it: cairn job start {job}");
+                if restored.as_ref().is_some_and(|it| it.cause == "update" || it.at_ms < row.updated_ms)
+                    && row.version > 1
+                {
+                    words += &format!("\nor, to undo its last update too: cairn job revert {job}");
+                }
+            }
             (Some(new), Some(_)) => super::wait_for_health(&client, &new).await?,
         }
         if let Some(old) = &old {

@@ -1,6 +1,6 @@
 //! `cairn volume`: the volumes of VMs and services, and their copies on the workers.
 
-mod archive;
+pub(crate) mod archive;
 pub(crate) mod backups;
 
 use std::path::PathBuf;
@@ -173,8 +173,13 @@ impl VolumeCommand {
             Self::Import { name, file, worker, replace } => {
                 let owner = client.qualified(name);
                 let client = client.in_namespace(namespace::of(&owner));
-                let home =
-                    archive::import(&client, &owner, file, (optional_id(&client, worker).await?, *replace)).await?;
+                let home = archive::import(
+                    &client,
+                    &owner,
+                    archive::Input::Archive(file),
+                    (optional_id(&client, worker).await?, *replace),
+                )
+                .await?;
                 let worker = super::worker::title(&client, home).await;
                 let words = format_args!("{owner} has the imported volume, on worker {worker}");
                 output::told(

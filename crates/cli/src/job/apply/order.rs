@@ -17,7 +17,12 @@ pub(super) fn named(draft: &Draft, name: &str) -> String {
 
 /// The ways in which a task uses other jobs, the most binding first.
 const USES: [fn(&TaskOptions) -> Vec<&str>; 3] = [
-    |it| instance_of(&it.volumes_of).map(|(job, _)| job).into_iter().collect(),
+    |it| {
+        cairn_model::rules::volume::sharing::owners(it)
+            .filter_map(|owner| instance_of(owner))
+            .map(|(job, _)| job)
+            .collect()
+    },
     |it| it.scheduling.iter().flat_map(|it| &it.affinities).filter(|it| !it.is_anti).map(|it| &*it.job).collect(),
     |it| it.templates.iter().flat_map(|it| &it.services).map(String::as_str).collect(),
 ];

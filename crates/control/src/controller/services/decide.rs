@@ -282,6 +282,7 @@ impl<'a> Decision<'a> {
         let Some(good) = view.good.as_ref().and_then(|good| good.service.as_ref()) else { return false };
         let is_cold = view.may_roll_back && view.job.rollout.as_ref().is_some_and(|rollout| rollout.is_cold);
         let is_new_place = is_hook_pending && view.is_added(place);
-        !is_cold && !is_new_place && good.on_all_workers == view.is_on_all_workers()
+        let is_touched = view.may_roll_back && view.touched.contains(&place);
+        !is_cold && !is_new_place && !is_touched && good.on_all_workers == view.is_on_all_workers()
     }
 }

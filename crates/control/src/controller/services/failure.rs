@@ -31,11 +31,11 @@ impl Decision<'_> {
         if view.may_roll_back
             && let Some(why) = view.defect(room)?
         {
-            return Ok(Some(Failure::RollsBack(why)));
+            return Ok(Some(if view.update.halts { Failure::Halts(why) } else { Failure::RollsBack(why) }));
         }
         let Some(why) = self.overdue(room)? else { return Ok(None) };
         let was_halted = view.job.status.as_ref().is_some_and(|status| !status.halted.is_empty());
-        Ok(match view.may_roll_back {
+        Ok(match view.may_roll_back && !view.update.halts {
             false => Some(Failure::Halts(why)),
             true if let Some(why) = view.hindrance(room)? => Some(Failure::Halts(why)),
             // The end of a halt starts a new deadline.

@@ -44,6 +44,7 @@ pub(super) fn never_fits<'a>(workers: impl IntoIterator<Item = &'a Worker>, task
     let mut task = task.clone();
     task.instance.iter_mut().flat_map(|it| &mut it.placement).for_each(|placement| placement.waits_for.clear());
     task.borrowed = task.borrowed.filter(|borrowed| borrowed.waits_for.is_empty());
+    task.more_borrowed.retain(|borrowed| borrowed.waits_for.is_empty());
     let obstacles = workers.into_iter().map(|worker| scheduler::permanent_obstacle(&task, worker));
     Some(scheduler::summary(obstacles)).filter(|why| !why.is_empty())
 }
@@ -154,7 +155,7 @@ impl<'a> Room<'a> {
         // Data that a program keeps outside a volume is on the worker where it runs.
         let stays = afterwards.score(new, old.worker).filter(|_| !old.instance.is_misplaced);
         let after = stays.or_else(|| afterwards.best(new)).filter(|_| !outlasts);
-        let is_single = service::is_single(new) || service::is_single(&old.task);
+        let is_single = view.update.stops_first || service::is_single(new) || service::is_single(&old.task);
         // A gap at a published port does less harm than its move to another address.
         let keeps_port =
             |it: &Score| it.worker == old.worker || stays.is_none() || scheduling::expected_on(new) != old.worker;

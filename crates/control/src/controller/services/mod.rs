@@ -196,6 +196,7 @@ fn changed_workers(cluster: &Cluster<'_>, known: &mut BTreeMap<u64, Standing>) -
         let Resources { cpu_milli, memory_bytes, .. } = worker.capacity.unwrap_or_default();
         let texts =
             worker.features.iter().map(|name| (name, 0)).chain(worker.counted.iter().map(|it| (&it.name, it.count)));
+        let texts = texts.chain(worker.host_paths.iter().map(|it| (&it.path, it.is_read_only.into())));
         let seed = cpu_milli.rotate_left(32) ^ memory_bytes ^ u64::from(worker.understands) << 60;
         let offer = texts.fold(seed, |hash, (name, count)| xxh3_64_with_seed(name.as_bytes(), hash ^ u64::from(count)));
         let condition = condition(worker, *is_member, cluster.now, cluster.is_reconnecting);

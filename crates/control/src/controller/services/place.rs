@@ -132,7 +132,7 @@ impl<'a> ServiceView<'a> {
             (None, None, None) if let Some(missing) = self.awaited(place) => Place::Awaited { missing },
             (None, None, None) => {
                 // A single instance ends with its lease or stays with its volume, however silent its worker is.
-                let is_single = service::is_single(&self.prototype(version, place)?);
+                let is_single = self.update.stops_first || service::is_single(&self.prototype(version, place)?);
                 let holds = |seen: &&Seen| {
                     // Before format 7, a pending VM may yet be assigned, and rename the disk that its successor has named.
                     let may_run = seen.worker > 0 || !self.cluster.has_rollouts() && service::has_volume(&seen.task);

@@ -172,6 +172,8 @@ pub(super) struct ServiceView<'a> {
     pub(super) program: u64,
     /// Some instances have changed templates, and wait for a service that those read.
     pub(super) awaits_dependency: bool,
+    /// With `update.halts`: the places whose data a later version than the good one may have changed.
+    pub(super) touched: BTreeSet<u32>,
     /// A restart, a changed template or the update of a version that was never good has instances left to replace.
     is_restarting: bool,
 }
@@ -181,6 +183,9 @@ impl<'a> ServiceView<'a> {
         let version = |number| job::version(cluster.rows, &job.name, number);
         let mut alike = BTreeMap::from([(job.version, true)]);
         let tasks = service::instances(cluster.rows, &job.name)?;
+        let halts = spec.service.iter().flat_map(|service| &service.update).any(|update| update.halts);
+        let started = tasks.iter().filter(|task| halts && !task.attempts.is_empty()).flat_map(|task| &task.instance);
+        let touched = started.filter(|it| it.version > job.good_version).map(|it| it.place).collect();
         let mut instances = Vec::with_capacity(tasks.len());
         for task in tasks.into_iter().filter(|task| !task::is_ended(task)) {
             let Some(instance) = task.instance.clone() else { continue };
@@ -212,6 +217,7 @@ impl<'a> ServiceView<'a> {
             phase: Phase::of(job, spec),
             awaits_dependency: false,
             is_restarting: false,
+            touched,
             update: service.and_then(|service| service.update.clone()).unwrap_or_default(),
             may_roll_back: service.is_some() && good.as_ref().is_some_and(|good| !is_alike(good, spec)),
             good,

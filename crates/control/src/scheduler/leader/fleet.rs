@@ -98,7 +98,10 @@ impl Fleet {
         let was_late = old.as_ref().is_some_and(|old| !worker::is_available(old, now) || now >= silent_from(old));
         let offers = |row: &Worker| (row.status, row.understands);
         let is_alike = old.as_ref().zip(new.as_ref()).is_some_and(|(old, new)| {
-            offers(old) == offers(new) && old.features == new.features && old.counted == new.counted
+            offers(old) == offers(new)
+                && old.features == new.features
+                && old.counted == new.counted
+                && old.host_paths == new.host_paths
         });
         // Most changes are renewals.
         if let Some((old, new)) = old.as_mut().zip(new.as_ref()) {

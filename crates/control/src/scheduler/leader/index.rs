@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use cairn_model::limits::INDEXED_MAX;
 use cairn_model::proto::v1::scheduling::Strategy;
 use cairn_model::proto::v1::{Scheduling, Task, Worker, WorkerStatus};
+use cairn_model::rules::host_path;
 use cairn_model::rules::scheduling::label;
 use cairn_state::{room, scheduling, task};
 use prost::Message as _;
@@ -29,6 +30,7 @@ pub(super) struct Indexes {
 /// The part of a task that decides which workers an index has, and how it sorts them.
 struct Selector {
     features: Vec<String>,
+    paths: Vec<cairn_model::proto::v1::HostPath>,
     understanding: u32,
     /// Only the strategy, the constraints, the preferences and the names of the counted resources.
     rules: Scheduling,
@@ -59,13 +61,20 @@ impl Selector {
         let labels = rules.affinities.drain(..).map(|rule| rule.by).chain([spread_label(task).into()]);
         let labels = labels.filter(|label| !label.is_empty()).collect();
         let features = task::features(task).map(String::from).collect();
-        Self { features, understanding: task::understanding(task.options.as_ref()), rules, labels }
+        Self {
+            features,
+            paths: host_path::needed(task).collect(),
+            understanding: task::understanding(task.options.as_ref()),
+            rules,
+            labels,
+        }
     }
 
     fn hash(&self) -> u128 {
         let mut hash = Xxh3::new();
         hash.update(&[self.understanding as u8, self.labels.len() as u8]);
         hash_part(&mut hash, self.rules.encode_to_vec());
+        self.paths.iter().for_each(|path| hash_part(&mut hash, path.encode_to_vec()));
         self.labels.iter().chain(&self.features).for_each(|text| hash_part(&mut hash, text));
         hash.digest128()
     }
@@ -74,6 +83,7 @@ impl Selector {
         worker.status() == WorkerStatus::Online
             && worker.understands >= self.understanding
             && self.features.iter().all(|feature| worker.features.contains(feature))
+            && self.paths.iter().all(|path| host_path::is_allowed(worker, path))
             && self.rules.constraints.iter().all(|rule| rule.matches(worker))
             && self.rules.resources.iter().all(|wanted| room::count_of(&worker.counted, &wanted.name) > 0)
     }

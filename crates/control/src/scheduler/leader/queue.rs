@@ -83,6 +83,7 @@ fn line_of(task: &Task) -> LineId {
         hash_part(&mut hash, numbers.flat_map(u64::to_le_bytes).collect::<Vec<_>>());
         hash_part(&mut hash, task::wanted(task).encode_to_vec());
         hash_part(&mut hash, scheduling::of(task).encode_to_vec());
+        cairn_model::rules::host_path::needed(task).for_each(|path| hash_part(&mut hash, path.encode_to_vec()));
         hash_part(&mut hash, task::features(task).collect::<Vec<_>>().join(" "));
         task.options
             .iter()

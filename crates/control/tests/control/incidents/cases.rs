@@ -22,7 +22,7 @@ impl Incident {
     }
 
     pub fn put_other(&mut self, spec: JobSpec) {
-        self.cluster.execute(Command::PutJob(v1::PutJob { spec: Some(spec), replaces: None })).unwrap();
+        self.cluster.execute(Command::PutJob(v1::PutJob { spec: Some(spec), ..Default::default() })).unwrap();
     }
 
     pub fn task(&self, name: &str) -> Task {
@@ -155,8 +155,9 @@ fn preemption_spares_the_last_instance_of_a_service() {
 fn a_service_on_all_workers_is_charged_for_those_that_match() {
     let mut it = Incident::at(Kind::Plain, Room::Scarce, Moment::Steady);
     let mut spec = other(Kind::AllWorkers, "team:edge");
-    let put =
-        |it: &mut Incident, spec| it.cluster.execute(Command::PutJob(v1::PutJob { spec: Some(spec), replaces: None }));
+    let put = |it: &mut Incident, spec| {
+        it.cluster.execute(Command::PutJob(v1::PutJob { spec: Some(spec), ..Default::default() }))
+    };
     assert!(put(&mut it, spec.clone()).unwrap_err().contains("quota"));
     spec.steps[0].task.as_mut().unwrap().features = vec!["zone=a".into()];
     put(&mut it, spec).unwrap();

@@ -87,8 +87,10 @@ fn a_service_runs_where_the_volume_is_that_it_shares() {
         let worker = |name: &str| task::current(&it.task(&format!("team:{name}"))).unwrap().worker;
         assert_eq!([0, 1].map(|place| worker(&format!("{name}/{place}"))), [worker(owner); 2]);
     }
-    let own = v1::PutJob { spec: Some(other(Kind::Volumes, "team:sidecar")), replaces: None };
+    let own = v1::PutJob { spec: Some(other(Kind::Volumes, "team:sidecar")), ..Default::default() };
     assert!(it.cluster.execute(Command::PutJob(own)).unwrap_err().contains("in the volume of web/1"));
-    assert!(it.order(1, Verb::Move, 0).unwrap_err().contains("cairn job stop team:sidecar"));
+    it.order(1, Verb::Move, 5).unwrap();
+    it.wait(30_000);
+    assert_eq!(task::current(&it.task("team:sidecar/1")).unwrap().worker, 5);
     it.conclude();
 }

@@ -20,6 +20,7 @@ mod containers;
 mod machines;
 mod operator;
 mod oracle;
+mod projects;
 mod service;
 
 use std::fmt::Debug;

@@ -287,7 +287,7 @@ impl Incident {
     }
 
     pub fn put_spec(&mut self, spec: JobSpec) -> Result<(), String> {
-        self.cluster.execute(Command::PutJob(v1::PutJob { spec: Some(spec), replaces: None }))?;
+        self.cluster.execute(Command::PutJob(v1::PutJob { spec: Some(spec), ..Default::default() }))?;
         self.intent.is_paused &= !std::mem::take(&mut self.intent.is_stopped);
         Ok(())
     }

@@ -50,6 +50,7 @@ impl Run<'_> {
         let mut manifest = Manifest { generation, ..Manifest::first(None) };
         if self.work.owner.contains('/') {
             manifest.owner = archive.description.owner.clone();
+            manifest.imported = archive.layout.volume_names();
             fs::write(dir.join(ARRIVED), "")?;
         } else {
             manifest.first_name = disk::restore(dir, self.work.machine.as_ref())?;

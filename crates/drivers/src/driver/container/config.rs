@@ -34,8 +34,7 @@ pub(super) fn write(plan: &Plan, command: &[String], variables: Vec<String>, bin
     let hostname = settings.network.as_ref().map(|network| ("HOSTNAME", &*network.hostname));
     let env: BTreeMap<&str, &str> =
         [("PATH", DEFAULT_PATH), ("HOME", &*account.home)].into_iter().chain(hostname).chain(given).collect();
-    let kept = CAPABILITIES.iter().filter(|(name, _)| settings.drop_capabilities.iter().all(|it| it != name));
-    let bounding: Vec<String> = kept.map(|(name, _)| format!("CAP_{name}")).collect();
+    let bounding = capabilities(settings);
     let held = if account.is_root { &bounding[..] } else { &[] };
     let namespaces =
         ["pid", "mount", "ipc", "cgroup"].into_iter().chain((settings.ids == Ids::Shifted).then_some("user"));
@@ -79,6 +78,12 @@ pub(super) fn write(plan: &Plan, command: &[String], variables: Vec<String>, bin
 
 fn words(text: &str) -> Vec<&str> {
     text.split_whitespace().collect()
+}
+
+/// Those of the container's root.
+pub(super) fn capabilities(settings: &Settings) -> Vec<String> {
+    let kept = CAPABILITIES.iter().filter(|(name, _)| settings.drop_capabilities.iter().all(|it| it != name));
+    kept.map(|(name, _)| format!("CAP_{name}")).collect()
 }
 
 fn mounts(settings: &Settings, binds: &[Bind]) -> Vec<Value> {

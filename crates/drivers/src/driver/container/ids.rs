@@ -12,7 +12,7 @@ use crate::storage::archive::invalid;
 use crate::storage::archive::tree::resolve;
 
 /// The worker's id of root in an untrusted container. It is a stored format: volumes have it.
-pub(super) const SHIFT: u32 = 0x7FFD_0000;
+pub const SHIFT: u32 = 0x7FFD_0000;
 /// The ids that such a container has.
 pub(super) const SHIFTED_IDS: u32 = 1 << 16;
 /// Owns the files whose owner has no id.

@@ -36,6 +36,7 @@ use cairn_model::rules::package::{CONTAINER, platform};
 use cairn_sys::process::child::output_within;
 use serde::{Deserialize, Serialize};
 
+pub use self::ids::SHIFT;
 use self::ids::{Account, Ids};
 use self::network::Network;
 use super::{Attempt, Configured, Driver, Machine, Mount, Owners, Share, find_program};
@@ -48,12 +49,16 @@ use crate::storage::removal::remove_all;
 
 /// The file in [`SCRATCH`] with the process id of the first stage.
 const STAGE_PID: &str = "stage.pid";
+/// The variable in which a shim gives its child the user, the directory and the variables of a user's command, in JSON.
+/// A probe does not have it.
+pub(crate) const EXEC_SETTINGS: &str = "CAIRN_SHIM_EXEC_SETTINGS";
 /// Where a container has its init.
 const INIT: &str = "/dev/init";
 /// Beside an unpacked image: a file in it has capabilities.
 const HAS_CAPABILITIES: &str = "capabilities";
 /// Lower layers are kept in unpacked form once for so many bytes of them, so that other images need not unpack them.
 const BASE_BYTES: u64 = 8 << 20;
+const START_PATIENCE: Duration = Duration::from_secs(60);
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// This process's executable, whatever is mounted over its path.
 const SELF: &str = "/proc/self/exe";
@@ -102,6 +107,8 @@ struct Settings {
     tmpfs: Vec<String>,
     #[serde(default)]
     drop_capabilities: Vec<String>,
+    #[serde(default)]
+    has_project: bool,
 }
 
 /// All that the first stage needs, beside the command and the task's variables.
@@ -188,6 +195,7 @@ impl Driver for Container {
             is_read_only,
             tmpfs,
             drop_capabilities,
+            has_project: false,
         };
         let plan = Plan { settings, lower: scratch.join("empty"), scratch, shares: Vec::new(), cgroup: None };
         let mut command = stage(&machine.binary, "run");
@@ -247,6 +255,7 @@ impl Driver for Container {
             is_read_only: image.is_read_only,
             tmpfs: image.tmpfs,
             drop_capabilities: image.drop_capabilities,
+            has_project: !options.project.is_empty(),
             has_capabilities: root.with_file_name(HAS_CAPABILITIES).exists(),
         };
         Ok(Configured { settings: serde_json::to_value(settings)?, owner, file_owners })
@@ -270,6 +279,9 @@ impl Driver for Container {
     fn prepare(&self, attempt: &Attempt, words: &[String]) -> Result<Command, String> {
         let prepare = || {
             let (settings, scratch): (Settings, _) = (attempt.settings()?, attempt.dir.join(SCRATCH));
+            for Mount(path, ..) in settings.mounts.iter().filter(|Mount(source, ..)| source.starts_with('/')) {
+                mounts::open_host_path(Path::new(path))?;
+            }
             volumes::create_missing(attempt, &settings).map_err(stages::during("fill its volume"))?;
             fs::write(scratch.join(STAGE_PID), std::process::id().to_string())?;
             let (lower, shares) =
@@ -285,13 +297,53 @@ impl Driver for Container {
     fn probe(&self, attempt: &Attempt, words: &[String]) -> Result<Command, String> {
         let settings: Settings =
             attempt.settings().map_err(|error| format!("read the container's settings: {error}"))?;
-        let pid = fs::read_to_string(attempt.dir.join(SCRATCH).join(STAGE_PID)).unwrap_or_default();
+        if std::env::var_os(EXEC_SETTINGS).is_some() {
+            await_start(attempt);
+        }
+        let pid = stage_pid(attempt);
         // Another process may have that id by now.
         if pid.is_empty() || stages::parent_of(&pid) != Some(nix::unistd::getppid().as_raw()) {
             return Err("the container does not run".into());
         }
         let mut command = stage(Path::new(SELF), "enter");
-        command.arg(pid).arg(settings.tools.runc).arg("--").args(words);
+        command.arg(pid).arg(&settings.tools.runc);
+        if let Ok(wishes) = std::env::var(EXEC_SETTINGS) {
+            let options = exec_options(attempt, &settings, &wishes).map_err(|error| error.to_string())?;
+            command.args(options.iter().map(|option| format!("--option={option}")));
+        }
+        command.arg("--").args(words);
         Ok(command)
     }
+}
+
+fn stage_pid(attempt: &Attempt) -> String {
+    fs::read_to_string(attempt.dir.join(SCRATCH).join(STAGE_PID)).unwrap_or_default()
+}
+
+/// An attempt counts as running before its container does, and a user's command should not fail for that.
+fn await_start(attempt: &Attempt) {
+    let deadline = std::time::Instant::now() + START_PATIENCE;
+    while !stages::has_started(&stage_pid(attempt)) && std::time::Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// The options of `runc exec` for the value of [`EXEC_SETTINGS`].
+fn exec_options(attempt: &Attempt, settings: &Settings, wishes: &str) -> io::Result<Vec<String>> {
+    let (user, dir, env): (String, String, Vec<String>) = serde_json::from_str(wishes)?;
+    let mut options = Vec::new();
+    if !user.is_empty() {
+        let account = Account::find(&attempt.launch.program.clone().unwrap_or_default(), &user, settings.ids)?;
+        options.push(format!("--user={}:{}", account.user, account.group));
+        options.push(format!("--env=HOME={}", account.home));
+        if account.is_root {
+            options.extend(config::capabilities(settings).iter().map(|name| format!("--cap={name}")));
+        }
+        options.extend(account.groups.iter().map(|group| format!("--additional-gids={group}")));
+    }
+    if !dir.is_empty() {
+        options.push(format!("--cwd={dir}"));
+    }
+    options.extend(env.iter().map(|variable| format!("--env={variable}")));
+    Ok(options)
 }

@@ -53,22 +53,33 @@ pub(super) fn create(plan: &Plan) -> io::Result<Vec<Bind>> {
     }
     // Runtimes such as the JVM read their limits there.
     binds.extend(plan.cgroup.iter().map(|group| fixed(group, CGROUPS)));
-    binds.extend(plan.shares.iter().map(|it| Bind { from: it.from.clone(), to: it.to.clone(), is_writable: true }));
 
     // The bundle may hide these paths, and an overlay's options cannot contain every path.
-    let sources = binds.iter().map(|bind| open(&bind.from)).collect::<io::Result<Vec<_>>>()?;
+    let mut sources =
+        binds.iter().map(|bind| Ok((open(&bind.from)?, MsFlags::MS_REC))).collect::<io::Result<Vec<_>>>()?;
+    for share in &plan.shares {
+        // The others become read-only after runc has made mount points in them.
+        let is_writable = share.is_writable || !share.is_host_path;
+        binds.push(Bind { from: share.from.clone(), to: share.to.clone(), is_writable });
+        sources.push(match (share.is_host_path, share.is_writable) {
+            (false, _) => (open(&share.from)?, MsFlags::MS_REC),
+            (true, true) => (open_host_path(&share.from)?, MsFlags::MS_REC),
+            // File systems that are mounted below it would stay writable.
+            (true, false) => (open_host_path(&share.from)?, MsFlags::empty()),
+        });
+    }
     let layers = create_layers(plan).map_err(during("create the upper layer"))?;
     let (bundle, flags) = (Path::new(BUNDLE), MsFlags::MS_NOSUID | MsFlags::MS_NODEV);
     mount(Some("tmpfs"), bundle, Some("tmpfs"), flags, Some("mode=711")).map_err(during("mount the bundle"))?;
     mount_overlay(&layers, &bundle.join(ROOT), plan.settings.ids).map_err(during("mount the image as an overlay"))?;
-    for (number, (bind, source)) in binds.iter_mut().zip(&sources).enumerate() {
+    for (number, (bind, (source, depth))) in binds.iter_mut().zip(&sources).enumerate() {
         bind.from = bundle.join(number.to_string());
         if source.metadata()?.is_dir() {
             fs::create_dir(&bind.from)?
         } else {
             fs::write(&bind.from, "")?
         }
-        let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
+        let flags = MsFlags::MS_BIND | *depth;
         mount(Some(&*path_of(source)), &bind.from, NONE, flags, NONE).map_err(during(bind.to.display()))?;
     }
     if plan.settings.network.is_some() && plan.settings.ids == Ids::Shifted {
@@ -83,6 +94,17 @@ pub(super) fn create(plan: &Plan) -> io::Result<Vec<Bind>> {
 
 fn open(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_PATH).open(path).map_err(during(path.display()))
+}
+
+/// Follows no link, because a container may have put one there that leads out of what is allowed.
+pub(super) fn open_host_path(path: &Path) -> io::Result<File> {
+    use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
+    let opened = match openat2(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS) {
+        Err(rustix::io::Errno::LOOP) => Err(io::Error::other("it leads through a symbolic link; name the real path")),
+        Err(rustix::io::Errno::NOENT) => Err(io::Error::other("it does not exist; create it on the worker")),
+        opened => opened.map(File::from).map_err(io::Error::from),
+    };
+    opened.map_err(during(format!("the worker's path {}", path.display())))
 }
 
 fn path_of(file: &File) -> String {

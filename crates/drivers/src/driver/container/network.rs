@@ -64,7 +64,9 @@ impl Network {
     ) -> Option<Self> {
         let (network, interface) = options.network.clone().zip(interface.clone())?;
         let name = namespace::split(&launch.name).1;
-        let usual = || format!("{:.63}", name.replace(|it: char| !it.is_ascii_alphanumeric(), "-"));
+        let numbered = instance_of(name).zip(network.numbered_from);
+        let own = numbered.map_or(name.into(), |((job, place), first)| format!("{job}-{}", place + first));
+        let usual = || format!("{:.63}", own.replace(|it: char| !it.is_ascii_alphanumeric(), "-"));
         let ipv6 = launch.ports.iter().filter(|(name, _)| options.mapping(name).is_some_and(|it| it.has_ipv6));
         Some(Self {
             ipv6: ipv6.map(|(name, number)| (*number, options.published(name, *number).1)).collect(),
@@ -112,6 +114,12 @@ impl Network {
         }
         for service in services {
             names.entry(service.name.clone()).or_insert_with(|| vec![address(service)]);
+        }
+        for service in services {
+            for instance in &service.instances {
+                let name = format!("{}-{}", service.name, instance.number);
+                names.entry(name).or_insert_with(|| vec![instance.address.into()]);
+            }
         }
         names
     }

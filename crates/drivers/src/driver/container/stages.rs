@@ -65,6 +65,9 @@ pub enum Stage {
         pid: i32,
         /// The path of the runc executable.
         runc: PathBuf,
+        /// Further options of `runc exec`.
+        #[arg(long = "option")]
+        options: Vec<String>,
         /// The program to run in the container, and its arguments.
         #[arg(last = true, required = true)]
         command: Vec<String>,
@@ -82,7 +85,7 @@ impl Stage {
         let ended = match self {
             Self::Run { plan, command } => run(plan, command),
             Self::Runc { parent, runc } => become_runc(*parent, runc),
-            Self::Enter { pid, runc, command } => enter(*pid, runc, command),
+            Self::Enter { pid, runc, options, command } => enter(*pid, runc, options, command),
             Self::Sweep { pid_file } => sweep(pid_file),
         };
         match ended {
@@ -93,6 +96,11 @@ impl Stage {
             }
         }
     }
+}
+
+/// Whether the container of a `run` stage has started.
+pub(super) fn has_started(pid: &str) -> bool {
+    Path::new(&format!("/proc/{pid}/root{BUNDLE}/state/{ID}/state.json")).exists()
 }
 
 pub(super) fn during<E: Into<io::Error>>(what: impl std::fmt::Display) -> impl FnOnce(E) -> io::Error {
@@ -182,7 +190,7 @@ fn become_runc(parent: i32, path: &Path) -> io::Result<ExitStatus> {
     Err(during("start runc")(command.arg(Path::new(BUNDLE).join(STARTED)).arg(ID).exec()))
 }
 
-fn enter(pid: i32, path: &Path, words: &[String]) -> io::Result<ExitStatus> {
+fn enter(pid: i32, path: &Path, options: &[String], words: &[String]) -> io::Result<ExitStatus> {
     let open = |name: &str| File::open(format!("/proc/{pid}/ns/{name}")).map_err(during("it does not run"));
     let (user, processes, mounts) = (open("user")?, open("pid_for_children")?, open("mnt")?);
     if user.metadata()?.ino() != fs::metadata("/proc/self/ns/user")?.ino() {
@@ -204,7 +212,7 @@ fn enter(pid: i32, path: &Path, words: &[String]) -> io::Result<ExitStatus> {
     sweeper.arg(&pid_file).process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut sweeper = sweeper.spawn()?;
     let mut command = runc(path);
-    command.arg("exec").arg("--env").arg(mark(&pid_file)).arg("--pid-file").arg(pid_file);
+    command.arg("exec").args(options).arg("--env").arg(mark(&pid_file)).arg("--pid-file").arg(pid_file);
     if io::stdin().is_terminal() {
         command.arg("--tty").args(std::env::var("TERM").map(|term| format!("--env=TERM={term}")));
     }

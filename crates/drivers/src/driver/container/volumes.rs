@@ -13,14 +13,25 @@ use super::ids::{SHIFT, SHIFTED_IDS};
 use crate::attempt::{DirectoryVolume, WORK};
 use crate::driver::{Attempt, Mount};
 use crate::storage::archive::tree::{Files, copy, remove, resolve};
-use crate::storage::volumes::{DATA, sync_dir};
+use crate::storage::volumes::{ARRIVED, DATA, read_manifest, sync_dir};
 
 /// A directory in the volume that is being filled.
 const FILLING: &str = "filling";
 
 /// Creates the directories that the attempt's volume lacks. Each is complete or absent after a power cut.
 pub(super) fn create_missing(attempt: &Attempt, settings: &Settings) -> io::Result<()> {
-    let Some(DirectoryVolume { dir, names, is_borrowed, .. }) = &attempt.launch.volume else { return Ok(()) };
+    let Some(DirectoryVolume { dir, names, is_borrowed, more, .. }) = &attempt.launch.volume else { return Ok(()) };
+    create_in(attempt, settings, dir, names, *is_borrowed)?;
+    more.iter().try_for_each(|(name, dir)| create_in(attempt, settings, dir, std::slice::from_ref(name), true))
+}
+
+fn create_in(
+    attempt: &Attempt,
+    settings: &Settings,
+    dir: &Path,
+    names: &[String],
+    is_borrowed: bool,
+) -> io::Result<()> {
     let (image, new) = (attempt.launch.program.clone().unwrap_or_default(), dir.join(FILLING));
     // The attempts that share a volume may start at once.
     let lock = File::open(dir.join(DATA))?;
@@ -33,7 +44,10 @@ pub(super) fn create_missing(attempt: &Attempt, settings: &Settings) -> io::Resu
         let contents = paths.filter_map(|path| resolve(&image, Path::new(path)).ok()).find(|path| path.is_dir());
         let target = dir.join(DATA).join(name);
         if target.exists() {
-            if let Some(contents) = contents.filter(|it| *is_borrowed && is_empty(&target) && !is_empty(it)) {
+            if is_borrowed {
+                adopt_borrowed(attempt, settings, dir, &target)?;
+            }
+            if let Some(contents) = contents.filter(|it| is_borrowed && is_empty(&target) && !is_empty(it)) {
                 remove(&new)?;
                 copy(&contents, &new, Files::Copied)?;
                 move_entries(&new, &target)?;
@@ -55,6 +69,18 @@ pub(super) fn create_missing(attempt: &Attempt, settings: &Settings) -> io::Resu
         }
         fs::rename(&new, target)?;
         sync_dir(&dir.join(DATA))?;
+    }
+    Ok(())
+}
+
+/// Gives a directory that has come from elsewhere this worker's ids. The volume's owner does that only for the
+/// directories that it mounts itself, and may start later or never.
+fn adopt_borrowed(attempt: &Attempt, settings: &Settings, volume: &Path, dir: &Path) -> io::Result<()> {
+    let root = root_of(fs::metadata(attempt.dir.join(WORK))?.uid());
+    let last_user = read_manifest(volume)?.owner.split(':').next().and_then(|user| user.parse().ok());
+    // Outside a project the owner may be a process, whose ids are not shifted.
+    if settings.has_project && volume.join(ARRIVED).exists() || last_user.map(root_of) == Some(root) {
+        move_owners(dir, root_of(fs::metadata(dir)?.uid()), root)?;
     }
     Ok(())
 }

@@ -10,6 +10,7 @@
 //! | [`archive`] | their form as a tar archive |
 
 pub mod archive;
+pub mod local;
 pub(crate) mod mirror;
 pub(crate) mod source;
 pub(crate) mod target;
@@ -113,6 +114,12 @@ impl Layout {
     pub fn names(&self) -> Vec<String> {
         let top = self.tree.entries.iter().filter(|entry| !entry.path.contains(&b'/'));
         top.map(|entry| String::from_utf8_lossy(&entry.path).into()).collect()
+    }
+
+    /// Those of them that a job can use, for a manifest.
+    pub fn volume_names(&self) -> Vec<String> {
+        let names = self.names().into_iter().filter(|name| cairn_model::rules::service::is_plain_name(name));
+        names.take(cairn_model::limits::VOLUME_DIRECTORIES_KEPT).collect()
     }
 
     /// Removes what would give a program more privileges than its user has: set-id bits, and the system's attributes.

@@ -38,6 +38,10 @@ pub(super) fn open(root: &File, path: &[u8]) -> io::Result<File> {
 /// # Errors
 /// `InvalidData` if another try would fail, too.
 pub(crate) fn list(root: &Path, on_file: &mut dyn FnMut()) -> io::Result<Layout> {
+    Layout::new(walk(root, on_file)?)
+}
+
+pub(super) fn walk(root: &Path, on_file: &mut dyn FnMut()) -> io::Result<Tree> {
     let mut lister = Lister { root: File::open(root)?, linked: BTreeMap::new(), buffer: vec![0; ATTRIBUTE_BYTES_MAX] };
     let (mut tree, mut bytes, mut directories) = (Tree::default(), 0, vec![Bytes::new()]);
     let lasting = |error: io::Error| match error.kind() {
@@ -63,7 +67,7 @@ pub(crate) fn list(root: &Path, on_file: &mut dyn FnMut()) -> io::Result<Layout>
             tree.entries.push(entry);
         }
     }
-    Layout::new(tree)
+    Ok(tree)
 }
 
 struct Lister {

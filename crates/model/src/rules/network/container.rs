@@ -57,7 +57,12 @@ fn check_host_name(field: &str, name: &str) -> Result<(), Reject> {
 }
 
 pub(in crate::rules) fn check(options: &TaskOptions) -> Result<(), Reject> {
-    let Some(ContainerNetwork { aliases, hostname, hosts, ports }) = &options.network else { return Ok(()) };
+    let Some(ContainerNetwork { aliases, hostname, hosts, ports, numbered_from, .. }) = &options.network else {
+        return Ok(());
+    };
+    if let Some(number @ 2..) = numbered_from {
+        return invalid("network.numbered_from", format!("{number}; write 0 or 1"));
+    }
     if options.image().is_none() {
         return invalid("network", "it needs an image; a VM has vm.network, and a process its worker's".into());
     }

@@ -6,7 +6,8 @@ pub mod spec;
 
 pub(crate) use self::spec::{check, check_ports, is_needed, needs_rollouts};
 pub use self::spec::{
-    check_change, hook_command, instance_of, is_alike, lender, owns_volume, program_of, volume_names,
+    check_change, hook_command, instance_of, is_alike, is_plain_name, lender, needs_projects, owns_volume, program_of,
+    volume_names,
 };
 use crate::error::Reject;
 use crate::limits::HEALTH_CHANGES_MAX;

@@ -55,6 +55,9 @@ pub fn check(spec: &JobSpec) -> Result<(), Reject> {
         }
         check_borrowed(&options)?;
     }
+    if service.restart != 0 && (service.on_all_workers || options.guest.is_some()) {
+        return invalid("restart", "it goes with neither a vm nor count = \"all\"".into());
+    }
     check_volumes(&options.volumes)?;
     if let Some(update) = &service.update {
         check_update(update, step.task.as_ref())?;
@@ -127,6 +130,8 @@ fn check_deployment(service: &Service, options: &TaskOptions) -> Result<(), Reje
             );
         }
         () if service.exclusive => "exclusive",
+        () if service.update.as_ref().is_some_and(|update| update.stops_first) => "update.stop_first",
+        () if service.restart != 0 => "restart",
         () if service.on_all_workers => "count = \"all\"",
         () if options.guest.is_some() => "a vm",
         () if !options.volumes.is_empty() => "volumes",
@@ -180,7 +185,8 @@ fn check_volumes(names: &[String]) -> Result<(), Reject> {
     Ok(())
 }
 
-fn is_plain_name(name: &str) -> bool {
+/// Whether a text can name a volume's directory or a port.
+pub fn is_plain_name(name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=JOB_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
 }
@@ -261,6 +267,11 @@ pub fn needs_rollouts(service: &Service) -> bool {
     service.count == 0 || service.update.is_some() || service.on_all_workers || !service.deployment.is_empty()
 }
 
+/// Whether a service may finish, stops first or halts, which format 9 has added.
+pub fn needs_projects(service: &Service) -> bool {
+    service.restart != 0 || service.update.as_ref().is_some_and(|update| update.stops_first || update.halts)
+}
+
 /// The command that must succeed before a version's first instance starts; empty if there is none.
 pub fn hook_command(spec: &JobSpec) -> &[String] {
     spec.service.as_ref().and_then(|service| service.update.as_ref()).map_or(&[], |update| &update.before)
@@ -316,15 +327,16 @@ pub fn check_change(before: &JobSpec, spec: &JobSpec, is_live: bool) -> Result<(
             "count cannot change between a number and \"all\" while job {name} runs; first: cairn job stop {name}"
         )));
     }
-    let (had, has) = (volume_names(before), volume_names(spec));
-    let [old, new] = [before, spec].map(|it| lender(it).unwrap_or((namespace::split(name).1, 0)));
-    if let Some(kept) = had.iter().find(|one| has.contains(one) && old != new) {
+    let [had, has] = [before, spec].map(directories);
+    for (kept, old) in &had {
+        let Some((_, new)) = has.iter().find(|(other, owner)| other == kept && owner != old) else { continue };
         return Err(Reject::Conflict(format!(
             "job {name} has its {kept:?} in the volume of {}/{}, and would get that of {}/{}; keep volumes_of, or first: \
              cairn job stop --remove {name}",
             old.0, old.1, new.0, new.1
         )));
     }
+    let [had, has] = [had, has].map(|all| Vec::from_iter(all.into_iter().map(|(directory, _)| directory)));
     match (had.iter().find(|one| !has.contains(one)), has.iter().find(|one| !had.contains(one))) {
         (Some(old), Some(new)) => Err(Reject::Conflict(format!(
             "job {name} would lose its volume {old:?} and start with an empty {new:?}; keep the name, or list both \
@@ -332,6 +344,15 @@ pub fn check_change(before: &JobSpec, spec: &JobSpec, is_live: bool) -> Result<(
         ))),
         _ => Ok(()),
     }
+}
+
+/// A service's directories, each with the job and the place of its volume.
+fn directories(spec: &JobSpec) -> Vec<(&String, (&str, u32))> {
+    let first = lender(spec).unwrap_or((namespace::split(&spec.name).1, 0));
+    let options = spec.service.as_ref().and(crate::rules::route::options_of(spec));
+    let more = options.into_iter().flat_map(|options| &options.more_volumes);
+    let more = more.filter_map(|shared| Some((&shared.name, instance_of(&shared.owner)?)));
+    volume_names(spec).iter().map(|name| (name, first)).chain(more).collect()
 }
 
 #[cfg(test)]

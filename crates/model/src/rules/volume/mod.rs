@@ -3,6 +3,7 @@
 pub mod copies;
 pub mod manifest;
 pub mod orders;
+pub mod sharing;
 pub mod tree;
 
 use prost::Message;

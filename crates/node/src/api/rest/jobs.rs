@@ -150,7 +150,8 @@ fn parse(text: &str, name: &str, vars: &str, launcher: Option<&dyn Launcher>) ->
         return Err(Fault::new(format!("the file is of the job {}, and the URL of {name}", draft.spec.name)));
     }
     draft.pin_stored()?;
-    check_put(&PutJob { spec: Some(draft.spec.clone()), replaces: None }).map_err(|it| Fault::new(it.to_string()))?;
+    check_put(&PutJob { spec: Some(draft.spec.clone()), ..Default::default() })
+        .map_err(|it| Fault::new(it.to_string()))?;
     let templates =
         Vec::from_iter(draft.spec.steps.iter().flat_map(|step| &step.options).flat_map(|it| it.templates.clone()));
     match launcher.filter(|_| !templates.is_empty()).and_then(|it| cairn_worker::template::find_error(it, templates)) {
@@ -365,7 +366,11 @@ async fn store(
         false => {
             execute(
                 request,
-                Kind::PutJob(PutJob { spec: Some(spec), replaces: replaces.or((!is_service).then_some(version)) }),
+                Kind::PutJob(PutJob {
+                    spec: Some(spec),
+                    replaces: replaces.or((!is_service).then_some(version)),
+                    knows_format: cairn_model::rules::format::NEWEST,
+                }),
             )
             .await?
         }

@@ -13,6 +13,7 @@
 
 mod control;
 pub(crate) mod damaged;
+mod finish;
 mod revert;
 mod runs;
 
@@ -27,6 +28,7 @@ use cairn_model::rules::service::is_alike;
 use cairn_model::rules::service::release;
 
 pub(crate) use self::control::control;
+pub(crate) use self::finish::finish_if_over;
 pub(crate) use self::revert::revert;
 pub(crate) use self::runs::{go_back, go_forward, on_task_ended, on_workflow_ended, start_run};
 use crate::apply::network::{allocation, containers};
@@ -92,6 +94,7 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
     let mut job = found.unwrap_or_else(|| Job { name: spec.name.clone(), ..Job::default() });
     let was_stopped = std::mem::take(&mut job.stopped);
     job.suspended = false;
+    job.finished = None;
     // A held cluster's versions may be older than the data, so a job must never return to them by itself.
     let is_other_release = |before: &JobSpec| before.service.is_some() && !is_alike(before, spec);
     let outdates_backup = rows::restore::is_held(&apply.head) && before.as_ref().is_some_and(is_other_release);
@@ -250,6 +253,7 @@ pub(crate) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v
     }
     service::release_reserves(apply, &mut job)?;
     job.rebalance_up_to = 0;
+    job.finished = None;
     job.removed |= stop.remove;
     if stop.remove {
         volume::on_removing(apply, &job)?;

@@ -22,7 +22,7 @@ pub(crate) fn revert(apply: &mut Apply<'_>, request: &RevertJob) -> Result<Resul
     };
     let left = spec(&apply.rows, &before)?;
     let why = frozen::reverted(before.version, target.version);
-    let put = PutJob { spec: Some(target.spec.clone()), replaces: request.replaces };
+    let put = PutJob { spec: Some(target.spec.clone()), replaces: request.replaces, ..PutJob::default() };
     let reply = put_because(apply, &put, &why)?;
     let (Ok(_), Some(mut job)) = (&reply, find(&apply.rows, &request.name)?) else { return Ok(reply) };
     let migrates = request.migrates && !hook_command(&target.spec).is_empty();

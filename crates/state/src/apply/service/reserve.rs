@@ -46,6 +46,7 @@ fn set(apply: &mut Apply<'_>, instance: &Task, id: u64, stays: &Task) -> Result<
     if resources != Resources::default() || !ports.is_empty() || !counted.is_empty() {
         let resources = Some(resources);
         row.rollback_reserves.push(RollbackReserve {
+            is_shared: false,
             job: job.name.clone(),
             place,
             resources,

@@ -146,7 +146,9 @@ pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fau
     let ports = options.ports.iter().map(|port| Port { number: 0, ..port.clone() }).collect();
     let mut package = options.package.clone();
     if let Some(package) = &mut package {
-        package.mounts.retain(|mount| !options.volumes.contains(&mount.name));
+        package
+            .mounts
+            .retain(|mount| cairn_model::rules::volume::sharing::names(&options).all(|name| *name != mount.name));
     }
     // The instances may have taken all counted resources, and all workers that an anti-affinity allows.
     let scheduling = options.scheduling.clone();
@@ -158,6 +160,7 @@ pub(super) fn begin_hook(apply: &mut Apply<'_>, job: &mut Job) -> Result<(), Fau
         proxy: None,
         volumes: Vec::new(),
         volumes_of: String::new(),
+        more_volumes: Vec::new(),
         package,
         scheduling,
         ..options

@@ -42,8 +42,13 @@ fn change_work(apply: &mut Apply<'_>, worker: u64, change: impl FnOnce(&mut Volu
 
 /// Updates which workers have an order of a volume to execute.
 pub(super) fn note_ordered(apply: &mut Apply<'_>, before: &Volume, now: &Volume) -> Result<(), Fault> {
+    let moves_sharers = apply.has(format::SHARED_MOVES);
     let concerned = |volume: &Volume| -> BTreeSet<u64> {
-        let order = volume.orders.first().filter(|order| order.token > 0);
+        // The workers learn of a move only when the instances that share the volume have ended.
+        let is_ready = |order: &&cairn_model::proto::v1::VolumeOrder| {
+            order.verb() != Verb::Move || !moves_sharers || volume.borrowers.is_empty()
+        };
+        let order = volume.orders.first().filter(|order| order.token > 0).filter(is_ready);
         let target = order.filter(|order| order.verb() == Verb::Move).map(|order| order.to);
         order.map(|_| volume.home).into_iter().chain(target).collect()
     };

@@ -187,13 +187,14 @@ pub(crate) fn on_assigned(apply: &mut Apply<'_>, task: &Task) -> Result<(), Faul
     let (Some(mut volume), Some(attempt)) = (of_task(&apply.rows, task)?, task.attempts.last()) else { return Ok(()) };
     guards::on_assigned(apply, &mut volume, task)?;
     let takes_orders = rows::volume::copies::understands(&apply.rows, attempt.worker)?;
-    write(apply, &Volume { home: attempt.worker, attempt: attempt.token, takes_orders, ..used_by(volume, task) })
+    let volume = used_by(volume, task, task.options.as_ref().map_or(&[], |options| &options.volumes));
+    write(apply, &Volume { home: attempt.worker, attempt: attempt.token, takes_orders, ..volume })
 }
 
 /// Notes which data of a project a volume has, so that it is found after the project's jobs were removed.
-fn used_by(mut volume: Volume, task: &Task) -> Volume {
+fn used_by(mut volume: Volume, task: &Task, volumes: &[String]) -> Volume {
     let is_own = |it: &&TaskOptions| !it.project.is_empty() && ["", &it.project].contains(&&*volume.project);
-    if let Some(TaskOptions { project, volumes, .. }) = task.options.as_ref().filter(is_own) {
+    if let Some(TaskOptions { project, .. }) = task.options.as_ref().filter(is_own) {
         volume.project.clone_from(project);
         volume.directories.retain(|name| !volumes.contains(name));
         volume.directories.extend_from_slice(volumes);

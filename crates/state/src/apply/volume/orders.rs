@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use cairn_model::error::{Fault, Reject};
-use cairn_model::ids::TaskId;
+use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::limits::{MOVE_PATIENCE, ORDERS_KEPT};
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{
@@ -27,9 +27,10 @@ use super::{draw_token, settle};
 use crate::apply::{Apply, event, job, service, task};
 use crate::rows;
 use crate::rows::network::allocation;
-use crate::rows::volume::orders::admit;
+use crate::rows::volume::group::Group;
+use crate::rows::volume::orders::admit_group;
 use crate::rows::volume::target::At;
-use crate::rows::volume::{drain, of_owner};
+use crate::rows::volume::{borrow, drain, of_owner};
 use crate::wording::{EventDetail, OrderFacts, frozen};
 
 /// Queues an order of a client, or of a drain.
@@ -56,20 +57,37 @@ pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Resu
         return Ok(Ok(OrderVolumeReply { is_queued: true }));
     }
     let refuse = |why: String| Ok(Err(Reject::Conflict(format!("{name}: {why}"))));
+    let moves_sharers = if is_of_drain {
+        rows::worker::find(&apply.rows, NodeId(volume.home))?.is_some_and(|home| home.moves_sharers)
+    } else {
+        apply.has(format::SHARED_MOVES)
+    };
+    let at = At { rows: &apply.rows, now: ClusterTime(apply.head.cluster_time_ms), has_moves, moves_sharers };
     if order.verb() == Verb::CancelMove {
-        if !cancel_moves(apply, &mut volume, |_| true, frozen::volume::CANCELLED)? {
+        // A small volume may have arrived while a linked one is still being copied.
+        let group = at.group(&volume)?;
+        let linked = Vec::from_iter(group.volumes.into_iter().skip(1).chain(group.elsewhere).filter(drain::is_moving));
+        if !cancel_moves(apply, &mut volume, |_| true, frozen::volume::CANCELLED)? && linked.is_empty() {
             return refuse(frozen::volume::no_move(volume.home));
         }
         volume.finished.push(order);
         settle(apply, volume)?;
+        for mut other in linked {
+            cancel_moves(apply, &mut other, |_| true, frozen::volume::CANCELLED)?;
+            settle(apply, other)?;
+        }
         return Ok(Ok(OrderVolumeReply { is_queued: true }));
     }
-    let at = At { rows: &apply.rows, now: ClusterTime(apply.head.cluster_time_ms), has_moves };
     if is_of_drain && !drain::is_next(&at, &volume, id)? {
         return refuse(frozen::volume::NOT_ITS_TURN.into());
     }
-    if let Err(why) = admit(&at, &volume, &mut order)? {
-        return refuse(why);
+    let linked = match admit_group(&at, &volume, &mut order)? {
+        Ok(linked) => linked,
+        Err(why) => return refuse(why),
+    };
+    for mut other in linked {
+        other.orders.push(order.clone());
+        settle(apply, other)?;
     }
     if order.verb() == Verb::PowerOff {
         if let Some(task) = running(&apply.rows, &volume)? {
@@ -92,18 +110,41 @@ pub(super) fn cancel_moves(
     is_meant: impl Fn(&VolumeOrder) -> bool,
     why: &str,
 ) -> Result<bool, Fault> {
-    let mut found = false;
+    let mut cancelled = Vec::new();
     // A queued one ends when it is its turn: a suspend before it may be its first step.
     for order in
         volume.orders.iter_mut().filter(|order| order.verb() == Verb::Move && order.error.is_empty() && is_meant(order))
     {
         order.error = why.into();
-        found = true;
+        cancelled.push(order.id);
     }
     if volume.orders.first().is_some_and(|order| order.token > 0 && !order.error.is_empty()) {
         finish(apply, volume, why.into())?;
     }
-    Ok(found)
+    if apply.has(format::SHARED_MOVES) && !cancelled.is_empty() {
+        recall(apply, volume, &cancelled)?;
+    }
+    Ok(!cancelled.is_empty())
+}
+
+/// Moves the linked volumes back that one of these orders has moved already. Their sharers need all on one worker.
+fn recall(apply: &mut Apply<'_>, volume: &Volume, cancelled: &[u64]) -> Result<(), Fault> {
+    for mut other in Group::of(&apply.rows, volume)?.elsewhere {
+        let has_gone = other.finished.iter().any(|order| cancelled.contains(&order.id));
+        if !has_gone || drain::is_moving(&other) {
+            continue;
+        }
+        let mut order =
+            VolumeOrder { id: draw_token(apply), verb: Verb::Move.into(), to: volume.home, ..VolumeOrder::default() };
+        let now = ClusterTime(apply.head.cluster_time_ms);
+        if admit_group(&At { rows: &apply.rows, now, has_moves: true, moves_sharers: true }, &other, &mut order)?
+            .is_ok()
+        {
+            other.orders.push(order);
+            settle(apply, other)?;
+        }
+    }
+    Ok(())
 }
 
 /// The task whose attempt uses the volume.
@@ -140,8 +181,11 @@ pub(super) fn advance(apply: &mut Apply<'_>, volume: &mut Volume) -> Result<(), 
         order.shape = allocation::shape(&apply.rows, &spec)?;
         order.token = draw_token(apply);
         order.progress_ms = apply.head.cluster_time_ms;
-        if is_move && let Some(task) = running(&apply.rows, volume)? {
-            let _ = task::stop(apply, TaskId(task.id))?;
+        if is_move {
+            sometimes!(!volume.borrowers.is_empty(), "a move stopped the services that share its volume");
+            for task in running(&apply.rows, volume)?.into_iter().chain(borrow::borrowers(&apply.rows, volume)?) {
+                let _ = task::stop(apply, TaskId(task.id))?;
+            }
         }
     }
     Ok(())
@@ -254,7 +298,8 @@ pub(super) fn on_report(
 pub(super) fn check_stalled(apply: &mut Apply<'_>, mut volume: Volume) -> Result<(), Fault> {
     let Some(order) = volume.orders.first().filter(|order| order.verb() == Verb::Move) else { return Ok(()) };
     let idle = Duration::from_millis(apply.head.cluster_time_ms.saturating_sub(order.progress_ms));
-    if order.token == 0 || volume.attempt > 0 || idle < MOVE_PATIENCE {
+    let is_borrowed = apply.has(format::SHARED_MOVES) && !borrow::borrowers(&apply.rows, &volume)?.is_empty();
+    if order.token == 0 || volume.attempt > 0 || is_borrowed || idle < MOVE_PATIENCE {
         return Ok(());
     }
     sometimes!("a move was abandoned");

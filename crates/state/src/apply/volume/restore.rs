@@ -12,7 +12,8 @@ use cairn_model::proto::v1::{
     BackupPolicy, BackupVerb, BackupWork, Job, JobSpec, RunBackup, Scheduling, Task, TaskOptions, TaskSpec, Volume,
     Worker, WorkerStatus,
 };
-use cairn_model::rules::service::{instance_of, owns_volume, volume_names};
+use cairn_model::rules::service::instance_of;
+use cairn_model::rules::volume::sharing;
 use cairn_model::rules::{backup, namespace};
 use cairn_model::time::ClusterTime;
 
@@ -60,7 +61,11 @@ pub(super) fn start<'a>(
         let Volume { job: name, place, .. } = row_for(owner);
         work.owner.clone_from(owner);
         work.new_volume = places::unused_name(apply, &name, place)?;
-        work.directories = job.as_ref().map_or(&[][..], volume_names).into();
+        work.directories = job
+            .as_ref()
+            .zip(instance_of(&request.owner))
+            .map(|(spec, (_, place))| sharing::names_in(spec, place))
+            .unwrap_or_default();
         work.machine = job.as_ref().and_then(machine);
     }
     let (spec, options) = backup::process(policy, run_as);
@@ -97,7 +102,8 @@ fn refusal<'a>(
         }
     })?;
     let place = row_for(owner).place;
-    let can_use_it = |spec: &JobSpec| place.map_or(vm::of(spec).is_some(), |place| owns_volume(spec, place));
+    let can_use_it =
+        |spec: &JobSpec| place.map_or(vm::of(spec).is_some(), |place| !sharing::names_in(spec, place).is_empty());
     Ok(if rows::restore::is_held(&apply.head) {
         Some(RefusalDetail::ClusterIsHeld {})
     } else if readers >= BACKUP_READERS_MAX {
@@ -143,7 +149,11 @@ fn choose_worker<'a>(
     if is_usable(volume.home) {
         return Ok(Ok(volume.home));
     }
-    Ok(match target::choose(&At { rows: &apply.rows, now, has_moves: true }, &volume, request.worker)? {
+    let choose = |moves_sharers| {
+        target::choose(&At { rows: &apply.rows, now, has_moves: true, moves_sharers }, &volume, request.worker)
+    };
+    // A sharer that fits nowhere must not keep the owner from its data.
+    Ok(match choose(true)?.or(choose(false)?) {
         Ok(worker) if is_usable(worker) => Ok(worker),
         Ok(worker) => return unusable(worker),
         Err(reason) => Err(RefusalDetail::NoRestoreTarget { owner, reason }),
@@ -178,6 +188,7 @@ pub(super) fn replace(apply: &mut Apply<'_>, mut new: Volume) -> Result<(), Faul
     if let Some(old) = &old {
         new.project.clone_from(&old.project);
         new.directories.clone_from(&old.directories);
+        new.sharers.clone_from(&old.sharers);
         bury(apply, Volume { is_replaced: true, deletes_up_to: None, ..old.clone() })?;
     }
     if new.place.is_none()

@@ -19,7 +19,7 @@ pub(crate) mod store;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::proto::v1::{
-    Head, ListNamespacesReply, Namespace, NamespaceGrant, NamespacePermission, NamespaceStatus,
+    Head, ListNamespacesReply, Namespace, NamespaceGrant, NamespacePermission, NamespaceStatus, Project,
 };
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::format;
@@ -28,7 +28,7 @@ pub(crate) use cairn_model::rules::namespace::{check_prefix, flat, split};
 use cairn_model::table::Read;
 
 use crate::rows::auth::Auth;
-use crate::schema::NAMESPACE_ROWS;
+use crate::schema::{NAMESPACE_ROWS, PROJECTS, ProjectKey};
 use crate::wording::frozen;
 
 /// The namespace that a volume was created in.
@@ -40,6 +40,12 @@ pub fn of_volume(name: &str) -> &str {
 pub fn find(rows: &impl Read, name: &str) -> Result<Option<Namespace>, Fault> {
     let row = NAMESPACE_ROWS.get(rows, name)?;
     Ok(row.or_else(|| (name == DEFAULT).then(|| Namespace::new(DEFAULT))))
+}
+
+/// What a project remembers. Its name includes its namespace.
+pub fn project(rows: &impl Read, name: &str) -> Result<Option<Project>, Fault> {
+    let (namespace, name) = split(name);
+    PROJECTS.get(rows, ProjectKey { namespace, name })
 }
 
 /// The `Reject::NotFound` for a namespace that does not exist.

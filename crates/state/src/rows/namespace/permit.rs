@@ -83,6 +83,7 @@ impl<R: Read> Deployer<'_, R> {
             Kind::ChangeRoutes(it) if !matches!(it.change, Some(change_routes::Change::Retry(_))) => {
                 Ok(self.rights.all()?)
             }
+            Kind::PutProject(put) => self.namespace(put.project.as_ref().map_or("", |it| &it.name)).map(drop),
             Kind::RunBackup(request) => self.backup(request),
             Kind::StopJob(stop) => self.may_deploy(Some(&stop.name)),
             Kind::OrderVolume(order) => self.may_deploy(Some(&order.job)),

@@ -7,7 +7,9 @@ use std::time::Duration;
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{DISCONNECT_MAX, SERVICE_LASTS};
 use cairn_model::proto::v1::endpoint::Standing;
-use cairn_model::proto::v1::{Endpoint, JobSpec, MemberRole, Network, NetworkService, NetworkSpec};
+use cairn_model::proto::v1::{
+    ContainerNetwork, Endpoint, JobSpec, MemberRole, Network, NetworkService, NetworkSpec, NumberedInstance,
+};
 use cairn_model::rules::network::pool::overlap;
 use cairn_model::table::Read;
 use ipnet::Ipv4Net;
@@ -53,8 +55,15 @@ pub(crate) fn find_or_plan(rows: &impl Read, namespace: &str) -> Result<Option<N
 pub(crate) fn entry(spec: &JobSpec) -> Option<NetworkService> {
     let options = spec.service.as_ref().and(spec.steps.first())?.options.as_ref()?;
     let name = namespace::split(&spec.name).1.into();
-    let aliases = options.network.as_ref()?.aliases.clone();
-    Some(NetworkService { name, aliases, project: options.project.clone(), ..NetworkService::default() })
+    let ContainerNetwork { aliases, reaches_unhealthy, numbered_from, .. } = options.network.clone()?;
+    Some(NetworkService {
+        name,
+        aliases,
+        reaches_unhealthy,
+        numbered_from,
+        project: options.project.clone(),
+        ..NetworkService::default()
+    })
 }
 
 /// Refuses a service that would get no address.
@@ -70,19 +79,32 @@ pub(super) fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), R
 /// A network's services, each with the instances that take its connections.
 pub(super) fn directory(network: &Network) -> impl Iterator<Item = NetworkService> {
     let mut by_job = BTreeMap::<&str, Vec<&Endpoint>>::new();
-    for endpoint in network.endpoints.iter().filter(|it| it.has_served && it.held_until_ms == 0) {
+    for endpoint in network.endpoints.iter().filter(|it| it.held_until_ms == 0) {
         by_job.entry(service::instance_of(&endpoint.task).map_or("", |(job, _)| job)).or_default().push(endpoint);
     }
     network.services.iter().map(move |service| {
-        let all = by_job.remove(&*service.name).unwrap_or_default();
-        let best = all.iter().map(|it| it.standing()).fold(Standing::Fallback, Ord::max);
+        let mut all = by_job.remove(&*service.name).unwrap_or_default();
+        let instances = service.numbered_from.map(|first| numbered(&all, first)).unwrap_or_default();
+        all.retain(|it| it.has_served || service.reaches_unhealthy);
+        let least = if service.reaches_unhealthy { Standing::None } else { Standing::Fallback };
+        let best = all.iter().map(|it| it.standing()).fold(least, Ord::max);
         let is_replaced =
             |old: &Endpoint| all.iter().any(|it| it.task == old.task && it.standing() == Standing::Serving);
         NetworkService {
             network_id: network.id,
+            instances,
             backends: all.iter().filter(|it| it.standing() == best).map(|it| it.address).collect(),
             connected: all.iter().filter(|it| !it.is_silent || !is_replaced(it)).map(|it| it.address).collect(),
             ..service.clone()
         }
     })
+}
+
+/// The address behind each instance's own name. Of two in a place, the healthier counts, and then the newer.
+fn numbered(endpoints: &[&Endpoint], first: u32) -> Vec<NumberedInstance> {
+    let mut endpoints = endpoints.to_vec();
+    endpoints.sort_by_key(|it| (!it.is_silent, it.standing(), it.task_id));
+    let mut by_place = BTreeMap::new();
+    by_place.extend(endpoints.iter().filter_map(|it| Some((service::instance_of(&it.task)?.1, it.address))));
+    by_place.into_iter().map(|(place, address)| NumberedInstance { number: place + first, address }).collect()
 }

@@ -30,7 +30,11 @@ pub fn has_volume(task: &Task) -> bool {
 
 /// Whether an instance must never run beside another of its place.
 pub fn is_single(task: &Task) -> bool {
-    !lasts(task) || has_volume(task)
+    !lasts(task) || has_volume(task) || writes_host_path(task)
+}
+
+pub(crate) fn writes_host_path(task: &Task) -> bool {
+    task.options.iter().flat_map(cairn_model::rules::host_path::mounts).any(|mount| !mount.is_read_only())
 }
 
 /// The instance that must end before this one may be assigned.

@@ -15,13 +15,22 @@ pub fn status(volume: &Volume) -> BackupStatus {
     volume.backup.clone().unwrap_or_default()
 }
 
-/// Whether a job's policy covers a volume. That of a stopped job, or of a place beyond its count, does not change.
+/// Whether a job's policy covers a volume. One that no job uses does not change.
 pub fn is_covered(rows: &impl Read, job: &Job, spec: &JobSpec, volume: &Volume) -> Result<bool, Fault> {
     let Some(service) = &spec.service else { return Ok(false) };
-    if spec.backup.is_none() || job.stopped || !volume.is_made {
+    if spec.backup.is_none() || !volume.is_made {
         return Ok(false);
     }
+    // A service that has ended by itself may have written since its last backup.
+    let is_off = |job: &Job| job.stopped && job.finished.is_none();
+    let runs = |(job, spec): &(Job, JobSpec)| {
+        !is_off(job) && spec.service.as_ref().map_or(!spec.schedule.is_empty(), |it| it.count > 0)
+    };
+    if super::group::sharers(rows, volume)?.iter().any(runs) {
+        return Ok(true);
+    }
     Ok(match volume.place {
+        _ if is_off(job) => false,
         None => vm::of(spec).is_some(),
         Some(place) if service.on_all_workers => member::is_live(rows, NodeId(place.into()))?,
         Some(place) => place < service.count && owns_volume(spec, place),

@@ -58,12 +58,9 @@ fn outline(mut volume: Volume) -> Volume {
     volume.orders.truncate(1);
     volume.finished.clear();
     volume.guard = None;
-    volume.manifest = volume.manifest.map(|Manifest { generation, role, disk_bytes, used_bytes, .. }| Manifest {
-        generation,
-        role,
-        disk_bytes,
-        used_bytes,
-        ..Manifest::default()
+    volume.sharers.clear();
+    volume.manifest = volume.manifest.map(|Manifest { generation, role, disk_bytes, used_bytes, imported, .. }| {
+        Manifest { imported, generation, role, disk_bytes, used_bytes, ..Manifest::default() }
     });
     volume
 }

@@ -24,7 +24,8 @@ use crate::rows::{job, service, worker};
 /// Whether a task stays on a draining worker, because the drain has yet to move its volume.
 pub fn holds(worker: &Worker, task: &Task) -> bool {
     let is_at_home = task.instance.as_ref().is_some_and(|it| it.home == worker.id && it.pinned_to == 0);
-    worker.drain_id > 0 && is_at_home && service::has_volume(task)
+    let shares = task.instance.is_some() && task.borrowed.as_ref().is_some_and(|it| it.home == worker.id);
+    worker.drain_id > 0 && (is_at_home || shares && worker.moves_sharers) && service::has_volume(task)
 }
 
 /// Whether a drain moves a volume. That of a service with `count = "all"` belongs to its worker.
@@ -44,7 +45,7 @@ pub(crate) fn on_worker(rows: &impl Read, id: u64) -> Result<Vec<Volume>, Fault>
     Ok(volumes)
 }
 
-fn is_moving(volume: &Volume) -> bool {
+pub(crate) fn is_moving(volume: &Volume) -> bool {
     volume.orders.iter().any(|order| order.verb() == Verb::Move)
 }
 
@@ -57,14 +58,35 @@ fn departure(at: &At<'_, impl Read>, volume: &Volume, id: u64) -> Result<Departu
         (State::Moving, String::new())
     } else if let Some(order) = volume.finished.iter().find(|order| order.id == id) {
         (State::Failed, order.error.clone())
-    } else if let Some(why) = borrow::in_use(at.rows, volume)? {
-        (if borrow::is_shared(at.rows, volume)? { State::Refused } else { State::Waiting }, why)
-    } else if let Err(why) = orders::admit(at, volume, &mut move_order(id))? {
+    } else if let Some(why) = borrow::blocks_move(at, volume)? {
+        (if !at.moves_sharers && borrow::is_shared(at.rows, volume)? { State::Refused } else { State::Waiting }, why)
+    } else if let Err(why) = orders::admit_group(at, volume, &mut move_order(id))? {
+        (State::Refused, why)
+    } else if let Some(why) = too_many_replicas(at, volume)? {
         (State::Refused, why)
     } else {
-        (State::Waiting, busy_place(at, volume)?.unwrap_or_default())
+        let group = at.group(volume)?;
+        let busy = group.volumes.iter().find_map(|volume| busy_place(at, volume).transpose());
+        (State::Waiting, busy.transpose()?.unwrap_or_default())
     };
     Ok(Departure { state: state.into(), why })
+}
+
+/// Refuses a group that has the volumes of more of one service's instances than `update.parallel` lets a drain stop.
+fn too_many_replicas(at: &At<'_, impl Read>, volume: &Volume) -> Result<Option<String>, Fault> {
+    let volumes = at.group(volume)?.volumes;
+    for name in volumes.iter().skip(1).map(|linked| &linked.job) {
+        let Some(job) = job::find(at.rows, name)?.filter(|job| !job.stopped) else { continue };
+        let spec = job::spec(at.rows, &job)?;
+        let stopped = volumes.iter().filter(|it| it.job == *name && super::group::has_owner(it, &spec)).count();
+        if stopped > spec.service.and_then(|it| it.update).map_or(1, |update| update.parallel.max(1)) as usize {
+            let owner = volume.owner();
+            return Ok(Some(format!(
+                "its move would stop {stopped} instances of {name} at once; to do that: cairn volume move {owner}"
+            )));
+        }
+    }
+    Ok(None)
 }
 
 /// Why the volume's instance must not be stopped yet: as many others as `update.parallel` allows are down already.
@@ -96,7 +118,7 @@ fn is_ready(departure: &Departure) -> bool {
 
 /// The move that a worker's drain orders next, if one is due.
 pub fn next(rows: &impl Read, worker: &Worker, now: ClusterTime) -> Result<Option<OrderVolume>, Fault> {
-    let at = At { rows, now, has_moves: true };
+    let at = At { rows, now, has_moves: true, moves_sharers: worker.moves_sharers };
     let volumes = on_worker(rows, worker.id)?;
     if volumes.iter().any(is_moving) {
         return Ok(None);
@@ -122,7 +144,7 @@ pub(super) fn annotate(rows: &impl Read, volumes: &mut [Volume]) -> Result<(), F
         if let Some(home) = worker::find(rows, NodeId(volume.home))?.filter(|home| home.drain_id > 0)
             && departs(rows, volume)?
         {
-            let at = At { rows, now: ClusterTime(home.renewed_ms), has_moves: true };
+            let at = At { rows, now: ClusterTime(home.renewed_ms), has_moves: true, moves_sharers: home.moves_sharers };
             volume.departure = Some(departure(&at, volume, home.drain_id)?);
         }
     }

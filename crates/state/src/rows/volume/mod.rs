@@ -4,6 +4,7 @@ pub mod backups;
 pub(crate) mod borrow;
 pub(crate) mod copies;
 pub mod drain;
+pub(crate) mod group;
 pub mod guards;
 pub(crate) mod orders;
 pub(crate) mod places;
@@ -95,7 +96,8 @@ fn obstacle(rows: &impl Read, volume: &Volume) -> Result<String, Fault> {
 /// Why the volume of an [attached](attach) task lets no attempt start.
 pub fn waits_for(task: &Task) -> Option<&str> {
     let own = || Some(&*task.instance.as_ref()?.placement.as_ref()?.waits_for);
-    task.borrowed.as_ref().map(|borrowed| &*borrowed.waits_for).or_else(own).filter(|cause| !cause.is_empty())
+    let first = task.borrowed.as_ref().map(|borrowed| &*borrowed.waits_for).or_else(own);
+    first.into_iter().chain(task.more_borrowed.iter().map(|it| &*it.waits_for)).find(|cause| !cause.is_empty())
 }
 
 /// Refuses a specification that would lose data of the job's volume.

@@ -12,12 +12,26 @@ use super::{borrow, is_stranded};
 use crate::rows::worker;
 use crate::wording::frozen;
 
-/// Checks that an order can be executed, and chooses the target of a move that names none.
-pub(crate) fn admit(
+/// Like [`admit`], and for a move also admits the volumes that go along. Returns those.
+pub(crate) fn admit_group(
     at: &At<'_, impl Read>,
     volume: &Volume,
     order: &mut VolumeOrder,
-) -> Result<Result<(), String>, Fault> {
+) -> Result<Result<Vec<Volume>, String>, Fault> {
+    if let Err(why) = admit(at, volume, order)? {
+        return Ok(Err(why));
+    }
+    let linked = at.group(volume)?.volumes.split_off(1);
+    for other in &linked {
+        if let Err(why) = admit(at, other, &mut order.clone())? {
+            return Ok(Err(format!("{}: {why}", other.owner())));
+        }
+    }
+    Ok(Ok(linked))
+}
+
+/// Checks that an order can be executed, and chooses the target of a move that names none.
+fn admit(at: &At<'_, impl Read>, volume: &Volume, order: &mut VolumeOrder) -> Result<Result<(), String>, Fault> {
     let home = volume.home;
     let row = worker::find(at.rows, NodeId(volume.home))?;
     let needs_shim = volume.attempt > 0 && (order.is_for_shim() || order.suspends);
@@ -40,7 +54,7 @@ pub(crate) fn admit(
     } else if volume.orders.len() >= ORDERS_MAX {
         frozen::volume::too_many_orders(volume.orders.len(), ORDERS_MAX)
     } else if order.verb() != Verb::PowerOff
-        && let Some(why) = borrow::in_use(at.rows, volume)?
+        && let Some(why) = borrow::blocks_move(at, volume)?
     {
         why
     } else if order.verb() == Verb::Move && order.to != home {

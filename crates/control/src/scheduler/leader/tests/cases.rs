@@ -126,7 +126,7 @@ fn nothing_is_preempted_for_a_task_that_would_not_fit() {
     };
     let service = Some(Service { count: 1, ..Service::default() });
     let spec = Some(v1::JobSpec { name: "db".into(), steps: vec![step], service, ..v1::JobSpec::default() });
-    world.apply(Kind::PutJob(v1::PutJob { spec, replaces: None }));
+    world.apply(Kind::PutJob(v1::PutJob { spec, ..Default::default() }));
     world.control();
     let low = world.submit(400, priority(0));
     world.schedule();

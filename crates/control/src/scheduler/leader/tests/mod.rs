@@ -117,7 +117,7 @@ impl World {
     fn put_service(&mut self, name: &str, service: v1::Service, wanted: Resources, rules: Scheduling) -> reply::Kind {
         let step = v1::JobStep { task: Some(spec(wanted)), options: options(rules), ..v1::JobStep::default() };
         let spec = v1::JobSpec { name: name.into(), steps: vec![step], service: Some(service), ..Default::default() };
-        self.apply(Kind::PutJob(v1::PutJob { spec: Some(spec), replaces: None }))
+        self.apply(Kind::PutJob(v1::PutJob { spec: Some(spec), ..Default::default() }))
     }
 
     /// What the leader does beside scheduling.
