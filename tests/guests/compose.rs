@@ -111,16 +111,16 @@ fn an_update_loses_no_request_and_a_killed_worker_no_row() {
     let _server = Lab::start_with(lab.on(HUB), CAIRN.as_ref(), HUB, "192.168.77.1", &sealing);
     let mut workers = WORKERS.map(|machine| lab.start_packaged(machine));
     until("both are online", || lab.done("worker list").matches("container-network").count() == 2);
-    lab.done("compose up");
-    assert_eq!(lab.done("compose up").matches("healthy and unchanged").count(), 3);
+    lab.done("compose up --builder buildah");
+    assert_eq!(lab.done("compose up --builder buildah").matches("healthy and unchanged").count(), 3);
     lab.refused("task exec shop-proxy/0 -- touch /etc/nginx.conf", "Read-only");
 
     let answers = Mutex::new(Vec::new());
     under_orders(&lab, &answers, || {
         lab.write(".env", "RELEASE=bad\nAPP_PORT=none");
-        lab.refused("compose up", "proxy is unchanged, because a dependency is not up");
+        lab.refused("compose up --builder buildah", "proxy is unchanged, because a dependency is not up");
         lab.write(".env", "RELEASE=two");
-        lab.done("compose up");
+        lab.done("compose up --builder buildah");
         until("the old instances have ended", || {
             lab.done("network status default-containers -o simple").lines().count() == 7
         });
@@ -139,8 +139,8 @@ fn an_update_loses_no_request_and_a_killed_worker_no_row() {
     assert_eq!([lab.done("job list -o simple"), lab.done("kv list --prefix /secrets/ -o simple")], ["", ""]);
     let renamed = FILE.replace(" db:", " renamed:").replace("PGHOST: db", "PGHOST: renamed");
     lab.write("compose.yaml", &format!("x-cairn-seal-secrets: true{renamed}"));
-    lab.done("compose up -n default");
-    assert_eq!(lab.done("compose up").matches("healthy and unchanged").count(), 3);
+    lab.done("compose up --builder buildah -n default");
+    assert_eq!(lab.done("compose up --builder buildah").matches("healthy and unchanged").count(), 3);
     assert!(lab.done("secret list -o simple").starts_with("compose.shop.password.1"));
     assert_eq!(lab.done("kv list --prefix /secrets/ -o simple"), "");
     let rows = lab.done("task exec shop-renamed/0 -- env PGPASSWORD=sesame psql -Atc 'select id from orders'");

@@ -5,6 +5,7 @@
 
 mod compose;
 mod containers;
+mod docker_compose;
 mod lab;
 mod networks;
 mod ports;

@@ -71,9 +71,10 @@ pub enum ClientCommand {
     )]
     Context(crate::context::ContextCommand),
     /// Run the services of a Compose file as jobs
-    #[command(after_help = "Examples:\n  cairn compose up\n  cairn compose -f compose.yaml -f production.yaml up\n  \
-        cairn compose convert --dir jobs\n  cairn compose down\n\n\
-        The service web of the project shop is the job shop-web:\n  cairn job logs shop-web\n  cairn task exec shop-web/0 -- sh")]
+    #[command(after_help = "Examples:\n  cairn compose up --defaults docker\n  \
+        cairn compose -f compose.yaml -f production.yaml up web\n  cairn compose logs -f web\n  \
+        cairn compose exec db psql\n  cairn compose down\n\n\
+        The service web of the project shop is the job shop-web:\n  cairn job status shop-web")]
     Compose {
         #[command(flatten)]
         source: compose::Source,

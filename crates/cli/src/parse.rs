@@ -118,6 +118,7 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
         | ("secret", "reseal")
         | ("network", "create" | "delete" | "release")
         | ("volume", "adopt" | "discard" | "import")
+        | ("compose", "import")
         | ("deployment", "add" | "delete")
         | ("object", "delete" | "set") => {
             return "This needs the role root".into();
@@ -185,6 +186,8 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
             return "This needs the permission view in any namespace".into();
         }
         _ if !NAMESPACED.contains(&command) => return "This needs the role root".into(),
+        ("compose", "ps") => "view",
+        ("compose", "run") => "deploy, and for a command with input exec,",
         (_, "exec" | "console") => "exec",
         ("job", "export") | (_, "events" | "list" | "status" | "history" | "logs" | "why" | "wait" | "snapshots") => {
             "view"

@@ -1,4 +1,4 @@
-//! A project's services together: their order, which of them run once, and which has each shared volume.
+//! A project's services together: their order, and which of them run once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,20 +11,37 @@ use super::load::Project;
 use super::mounts::Declared;
 use super::network::take_networks;
 use super::service::Service;
+use super::volumes::Stored;
+use super::{binds, defaults, labels};
+
+/// What the meaning of a file depends on. The default is that of `convert`, which asks no cluster.
+#[derive(Default)]
+pub(super) struct Setting {
+    pub(super) has_docker_defaults: bool,
+    /// A release that ignored the key `restart` has brought the project up, or is still a member.
+    pub(super) ignores_restart: bool,
+    pub(super) has_proxy: bool,
+    pub(super) stored: Stored,
+    /// The namespace's jobs.
+    pub(super) jobs: BTreeMap<String, cairn_model::proto::v1::JobSpec>,
+}
 
 /// The services of the active profiles, each after its dependencies.
-pub(super) fn read(project: &Project, builder: Builder, notes: &Notes) -> Vec<Service> {
+pub(super) fn read(project: &Project, setting: &mut Setting, builder: Builder, notes: &Notes) -> Vec<Service> {
     let mut top = Fields::top(project.document.clone(), notes);
     top.take_set("version name");
-    top.refuse("include", "name each file with -f");
     top.refuse("models", "a job has nothing like it");
     take_networks(&mut top);
-    let declared = Declared::take(&mut top, project);
+    let declared = Declared::take(&mut top, project, &mut setting.stored);
     let mut services = Vec::<Service>::new();
+    let mut inactive = Vec::new();
     for (name, mut fields) in top.tables("services") {
         let profiles = fields.texts("profiles");
         if !profiles.is_empty() && !project.profiles.iter().any(|it| it == "*" || profiles.contains(it)) {
-            fields.take_all();
+            let unheard = Notes::default();
+            let unset = project.variables.unset.take();
+            inactive.push(Service::take(name, Fields::top(fields.take_all(), &unheard), project, &declared, builder));
+            project.variables.unset.replace(unset);
             continue;
         }
         let service = Service::take(name, fields, project, &declared, builder);
@@ -42,10 +59,13 @@ pub(super) fn read(project: &Project, builder: Builder, notes: &Notes) -> Vec<Se
     if services.is_empty() {
         top.error("services", "there is none, or none without a profile; --profile chooses one");
     }
-    for name in project.variables.unset.take() {
+    for name in project.variables.unset.borrow().iter() {
         top.warn(&format!("${name}"), "not set, so an empty text is used");
     }
     link(&mut services, &top);
+    labels::apply(&mut services, setting.has_proxy, &top);
+    binds::resolve(&mut services, &inactive, project, setting, &top);
+    defaults::apply(&mut services, setting, &top);
     sorted(services, &top)
 }
 
@@ -82,12 +102,6 @@ fn link(services: &mut [Service], top: &Fields<'_>) {
         let run = service.extension.get("run");
         service.runs_once = run.map_or(must_complete, |run| run != "always");
         let key = |key: &str| format!("services.{}.{key}", service.name);
-        if service.may_end && !service.runs_once && run.is_none() {
-            top.warn(
-                &key("restart"),
-                "the service is restarted after every exit; if it is meant to end, add x-cairn: {run: once}",
-            );
-        }
         if service.runs_once && service.keys["ports"].get(0).is_some() {
             top.warn(&key("ports"), "ignored; the service runs once");
         }
@@ -108,44 +122,22 @@ fn sorted(mut left: Vec<Service>, top: &Fields<'_>) -> Vec<Service> {
     done
 }
 
-/// Where a cluster has a project's data.
-#[derive(Default)]
-pub(super) struct Stored {
-    /// The jobs whose first instance has a volume.
-    pub(super) owners: BTreeSet<String>,
-    /// The project's named volumes, each with one of those jobs that has it.
-    pub(super) directories: Vec<(String, String)>,
-}
-
-/// Gives all services that are connected by shared volumes one owner: the one that has their data already, or else the
-/// first that keeps running.
-pub(super) fn assign_volumes(services: &mut [Service], stored: &Stored) -> Result<(), String> {
-    let mut groups = Vec::<BTreeSet<String>>::new();
-    for service in services.iter() {
-        let own: BTreeSet<String> = service.volumes().cloned().collect();
-        let joined = groups.extract_if(.., |group| !group.is_disjoint(&own)).flatten().chain(own.clone()).collect();
-        groups.push(joined);
+/// The named services, and unless they are to run `alone` those that they need. No names stand for all.
+pub(super) fn select(all: &[Service], names: &[String], alone: bool) -> Vec<Service> {
+    let mut services = all.to_vec();
+    if names.is_empty() {
+        return services;
     }
-    for group in groups {
-        let mut members: Vec<_> =
-            services.iter_mut().filter(|it| it.volumes().any(|name| group.contains(name))).collect();
-        let mut holders: BTreeSet<&String> =
-            stored.directories.iter().filter(|(name, _)| group.contains(name)).map(|(_, job)| job).collect();
-        if holders.is_empty() {
-            holders = members.iter().filter_map(|it| stored.owners.get(&it.job)).collect();
+    let mut chosen = BTreeSet::from_iter(names.iter().cloned());
+    // Each service comes after its dependencies.
+    for service in services.iter().rev() {
+        if chosen.contains(&service.name) && !alone {
+            chosen.extend(service.dependencies.iter().map(|it| it.service.clone()));
         }
-        let owner = match Vec::from_iter(holders)[..] {
-            [] => members.iter().min_by_key(|it| it.runs_once).map(|it| it.job.clone()).unwrap_or_default(),
-            [only] => only.clone(),
-            [one, other, ..] => {
-                let names = Vec::from_iter(group).join(", ");
-                return Err(format!(
-                    "the volumes {names} must be in one place, but both {one}/0 and \
-                     {other}/0 have data; join them with cairn volume export, import and delete"
-                ));
-            }
-        };
-        members.iter_mut().for_each(|member| member.volume_owner.clone_from(&owner));
     }
-    Ok(())
+    services.retain(|service| chosen.contains(&service.name));
+    for service in &mut services {
+        service.dependencies.retain(|it| chosen.contains(&it.service));
+    }
+    services
 }

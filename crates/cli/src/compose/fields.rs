@@ -98,6 +98,10 @@ impl<'a> Fields<'a> {
         self.map.get(key).is_some_and(Value::is_string)
     }
 
+    pub(super) fn is_table(&self, key: &str) -> bool {
+        self.map.get(key).is_some_and(Value::is_object)
+    }
+
     /// Whether a key has a value. One without is taken.
     pub(super) fn has(&mut self, key: &str) -> bool {
         self.map.retain(|other, value| other != key || !value.is_null());

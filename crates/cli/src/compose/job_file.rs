@@ -1,18 +1,18 @@
 //! Writes a service as a job's file. `up` runs this same text, so Compose can say nothing that a job's file cannot.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::Path;
 
 use cairn_jobs::file::vars::escape;
 use serde_json::{Value, json};
 
-use super::load::label;
+use super::load::{label, relative};
 use super::mounts::{Mounted, Text};
 use super::service::Service;
 
 /// These keys come first, in this order.
 const FIRST: [&str; 5] = ["name", "project", "run", "count", "command"];
-const OF_SERVICES: [&str; 5] = ["count", "update", "exclusive", "health", "ports"];
+pub(super) const OF_SERVICES: [&str; 7] = ["count", "update", "exclusive", "health", "ports", "restart", "route"];
 
 /// The text of a file in `dir`. `secrets` has the key or the sealed secret that holds each secret.
 pub(super) fn text(service: &Service, project: &str, dir: &Path, secrets: &BTreeMap<String, String>) -> String {
@@ -45,8 +45,10 @@ fn add_mounts(keys: &mut Value, service: &Service, dir: &Path, secrets: &BTreeMa
                 tmpfs.push(if options.is_empty() { path.clone() } else { format!("{path}:{options}") });
                 continue;
             }
-            Mounted::Volume { name, is_read_only } => (name.clone(), *is_read_only),
-            Mounted::Shipped(local) => {
+            Mounted::Volume { name, is_read_only, .. } | Mounted::Host { path: name, is_read_only } => {
+                (name.clone(), *is_read_only)
+            }
+            Mounted::Shipped(local) | Mounted::Local { path: local, .. } => {
                 let path = relative(local, dir).display().to_string();
                 artifacts.push(json!({ "name": file, "path": path, "unpack": local.is_file().then_some(false) }));
                 (file, true)
@@ -77,19 +79,19 @@ fn add_mounts(keys: &mut Value, service: &Service, dir: &Path, secrets: &BTreeMa
         .into_iter()
         .map(|(name, mut all)| (name, if all.len() == 1 { all.remove(0) } else { all.into() }))
         .collect();
-    keys["volumes"] = json!(BTreeSet::from_iter(service.volumes()));
-    // As under Docker, replicas share a volume. A global service has one on each worker.
-    if !service.volume_owner.is_empty() && (keys["count"] != "all" || service.volume_owner != service.job) {
-        keys["volumes_of"] = json!(format!("{}/0", service.volume_owner));
-    }
+    add_volumes(keys, service);
 }
 
-/// How `path` is written in `dir`. Both are absolute.
-fn relative(path: &Path, dir: &Path) -> PathBuf {
-    let shared = dir.ancestors().enumerate().find_map(|(ups, above)| Some((ups, path.strip_prefix(above).ok()?)));
-    shared.map_or(path.into(), |(ups, rest)| {
-        Path::new(&if ups == 0 { "./".into() } else { "../".repeat(ups) }).join(rest)
-    })
+fn add_volumes(keys: &mut Value, service: &Service) {
+    let own = service.first_instance();
+    let Some(first) = service.owners.values().min_by_key(|owner| (**owner != own, *owner)) else { return };
+    let (names, more): (BTreeMap<_, _>, BTreeMap<_, _>) = service.owners.iter().partition(|(_, owner)| *owner == first);
+    keys["volumes"] = json!(Vec::from_iter(names.keys()));
+    keys["more_volumes"] = json!(more);
+    // As under Docker, replicas share a volume. A global service has one on each worker.
+    if !service.is_global() || *first != own {
+        keys["volumes_of"] = json!(first);
+    }
 }
 
 /// `None` for what is null or empty. A text stays text.

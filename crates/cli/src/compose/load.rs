@@ -1,29 +1,26 @@
-//! Finds a project's files, and makes one document of them: interpolated, extended and merged.
+//! Finds a project's files, its variables and its name.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
 use cairn_model::error::{Context, Fault};
+use cairn_model::limits::JOB_NAME_BYTES_MAX;
+use cairn_model::transfer::{checksum, hex};
 use clap::Args;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
+use super::document::{Loader, parse};
 use super::fields::text_of;
 use super::variables::Variables;
 
 const NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 const PROJECT_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
-const EXTENDS_MAX: usize = 16;
-/// A value with one of the tags `!reset` and `!override` is a mapping with this one key until it is merged.
-const RESET: &str = "!reset";
-const OVERRIDE: &str = "!override";
 
 /// Where a project is described.
-#[derive(Args, Default)]
+#[derive(Args, Clone, Default)]
 pub(crate) struct Source {
-    /// Compose file; repeatable, and later ones override earlier ones [default: compose.yaml or docker-compose.yml in
-    /// this directory or above, and its override file]
-    #[arg(short, long = "file", global = true, value_name = "FILE")]
-    pub(super) files: Vec<PathBuf>,
+    #[command(flatten)]
+    pub(super) files: Files,
     /// Name of the project, with which its jobs' names begin [default: the file's name key, or its directory]
     #[arg(short, long, global = true, value_name = "NAME")]
     pub(super) project_name: Option<String>,
@@ -33,10 +30,26 @@ pub(crate) struct Source {
     /// Include the services of this profile; repeatable
     #[arg(long = "profile", global = true, value_name = "NAME")]
     pub(super) profiles: Vec<String>,
+    /// Directory at which relative paths start [default: that of the first Compose file]
+    #[arg(long, global = true, value_name = "DIR")]
+    pub(super) project_directory: Option<PathBuf>,
+}
+
+/// This option is not global, because `logs` has another `-f`.
+#[derive(Args, Clone, Default)]
+pub(crate) struct Files {
+    /// Compose file; repeatable, and later ones override earlier ones [default: compose.yaml or docker-compose.yml in
+    /// this directory or above, and its override file]
+    #[arg(short = 'f', long = "file", value_name = "FILE")]
+    pub(super) paths: Vec<PathBuf>,
 }
 
 pub(super) struct Project {
     pub(super) name: String,
+    /// The name by the rules of 0.4, which read fewer environment files.
+    pub(super) former_name: String,
+    /// The name with which Docker's volumes begin.
+    pub(super) docker_name: String,
     /// Relative paths start here.
     pub(super) dir: PathBuf,
     pub(super) variables: Variables,
@@ -44,9 +57,49 @@ pub(super) struct Project {
     pub(super) document: Map<String, Value>,
 }
 
+impl Project {
+    /// All services of the file, whatever their profiles.
+    pub(super) fn services(&self) -> impl Iterator<Item = (&String, &Value)> {
+        self.document.get("services").and_then(Value::as_object).into_iter().flatten()
+    }
+
+    pub(super) fn job_of(&self, service: &str) -> String {
+        job_name(&self.name, service)
+    }
+
+    pub(super) fn has_job(&self, job: &str) -> bool {
+        self.services().any(|(name, _)| self.job_of(name) == job)
+    }
+
+    /// Activates the profiles of the services that a command names.
+    pub(super) fn activate(&mut self, names: &[String]) -> Result<(), Fault> {
+        for name in names {
+            let Some((_, service)) = self.services().find(|(other, _)| *other == name) else {
+                return Err(Fault::new(format!("there is no service {name}; see: cairn compose config --services")));
+            };
+            let written = &service["profiles"];
+            let profiles =
+                Vec::from_iter(written.as_array().into_iter().flatten().chain([written]).filter_map(text_of));
+            self.profiles.extend(profiles);
+        }
+        Ok(())
+    }
+}
+
 /// A name of Compose as a name of Cairn.
 pub(super) fn label(name: &str) -> String {
     name.to_ascii_lowercase().replace(|it: char| !it.is_ascii_alphanumeric(), "-").trim_matches('-').into()
+}
+
+/// The job of a service. A name that is too long ends in a hash.
+pub(super) fn job_name(project: &str, service: &str) -> String {
+    let name = format!("{project}-{}", label(service));
+    if name.len() <= JOB_NAME_BYTES_MAX { name } else { format!("{name:.54}-{}", short_hash(&name)) }
+}
+
+/// Eight digits that keep shortened names apart. Jobs and volumes are found by them, so they never change.
+pub(super) fn short_hash(text: &str) -> String {
+    format!("{:.8}", hex(&checksum(0, text.as_bytes())))
 }
 
 /// An absolute path without `.` and `..`.
@@ -62,39 +115,60 @@ pub(super) fn absolute(path: &Path) -> PathBuf {
     plain
 }
 
+/// How `path` is written in `dir`. Both are absolute.
+pub(super) fn relative(path: &Path, dir: &Path) -> PathBuf {
+    let shared = dir.ancestors().enumerate().find_map(|(ups, above)| Some((ups, path.strip_prefix(above).ok()?)));
+    shared.map_or(path.into(), |(ups, rest)| {
+        Path::new(&if ups == 0 { "./".into() } else { "../".repeat(ups) }).join(rest)
+    })
+}
+
 pub(super) fn read(path: &Path) -> std::io::Result<String> {
-    cairn_sys::read_text(path).map(|text| cairn_sys::text::with_unix_line_ends(&text))
+    let text = cairn_sys::text::with_unix_line_ends(&cairn_sys::read_text(path)?);
+    // Among other line ends, a CR is part of its value.
+    Ok(if text.trim_end().contains('\n') { text } else { text.replace('\r', "\n") })
 }
 
 impl Source {
+    /// Files that follow a command replace those before it.
+    pub(super) fn with(&self, files: &Files) -> Self {
+        if files.paths.is_empty() { self.clone() } else { Self { files: files.clone(), ..self.clone() } }
+    }
+
+    /// Like Docker, this reads `.env` twice: where the search for files starts, and then beside the file that it finds.
     pub(super) fn load(&self) -> Result<Project, Fault> {
-        let files = self.find_files()?;
-        let dir = absolute(&files[0]).parent().map(Path::to_owned).unwrap_or_default();
-        let mut variables = self.variables(&dir)?;
-        let documents = files.iter().map(|file| parse(file)).collect::<Result<Vec<_>, _>>()?;
-        let written = documents.iter().rev().find_map(|it| text_of(&it["name"])).map(|it| variables.interpolate(&it));
-        let names = [
-            self.project_name.clone(),
-            variables.values.get(PROJECT_VARIABLE).cloned(),
-            written.transpose().context(|| "read name".into())?,
-            dir.file_name().map(|name| name.to_string_lossy().to_lowercase()),
-        ];
-        let name = names.into_iter().flatten().find(|name| !name.is_empty()).unwrap_or_default();
-        variables.values.insert(PROJECT_VARIABLE.into(), name.clone());
-        let mut merged = Value::Null;
-        for (file, document) in files.iter().zip(documents) {
-            let what = || format!("read {}", file.display());
-            let mut document = prepare(document, &variables).context(what)?;
-            let plain = document.clone();
-            for (name, service) in services(&mut document) {
-                *service = extended(&plain, name, (&dir, &variables), 0).context(what)?;
-            }
-            merge(&mut merged, document, "");
+        let dir_of = |files: &[PathBuf]| match (&self.project_directory, files.first()) {
+            (Some(dir), _) => absolute(dir),
+            (None, Some(file)) => absolute(&file.join("..")),
+            (None, None) => absolute(Path::new(".")),
+        };
+        let mut variables = Variables::of_process();
+        let mut env_files = self.env_files.clone();
+        if let Some(listed) = variables.values.get("COMPOSE_ENV_FILES").filter(|_| env_files.is_empty()) {
+            env_files.extend(listed.split(',').filter(|path| !path.is_empty()).map(PathBuf::from));
         }
+        let start = dir_of(&self.files.paths);
+        add_env_files(&mut variables, &env_files, &start)?;
+        let files = self.find_files(&start, &variables)?;
+        let dir = dir_of(&files);
+        if dir != start {
+            add_env_files(&mut variables, &env_files, &dir)?;
+        }
+        let documents = files.iter().map(|file| parse(file)).collect::<Result<Vec<_>, _>>()?;
+        let name = self.name(&documents, &dir, &variables)?;
+        let mut fewer = Variables::of_process();
+        let former_name =
+            add_env_files(&mut fewer, &self.env_files, &dir).and_then(|()| self.name(&documents, &dir, &fewer));
+        variables.values.insert(PROJECT_VARIABLE.into(), name.clone());
+        let merged = Loader::default().combine(files.iter().zip(documents).collect(), &dir, &variables)?;
         let listed = variables.values.get("COMPOSE_PROFILES").filter(|_| self.profiles.is_empty());
         let profiles = listed.map_or(self.profiles.clone(), |all| all.split(',').map(|it| it.trim().into()).collect());
         Ok(Project {
             name: label(&name),
+            former_name: label(former_name.as_ref().unwrap_or(&name)),
+            docker_name: name
+                .to_ascii_lowercase()
+                .replace(|it: char| !it.is_ascii_alphanumeric() && !"-_".contains(it), ""),
             dir,
             variables,
             profiles,
@@ -102,181 +176,41 @@ impl Source {
         })
     }
 
-    fn find_files(&self) -> Result<Vec<PathBuf>, Fault> {
-        let here = absolute(Path::new("."));
-        if !self.files.is_empty() {
-            return Ok(self.files.clone());
+    fn name(&self, documents: &[Value], dir: &Path, variables: &Variables) -> Result<String, Fault> {
+        let written = documents.iter().rev().find_map(|it| text_of(&it["name"])).map(|it| variables.interpolate(&it));
+        let names = [
+            self.project_name.clone(),
+            variables.values.get(PROJECT_VARIABLE).cloned(),
+            written.transpose().context(|| "read name".into())?,
+            dir.file_name().map(|name| name.to_string_lossy().to_lowercase()),
+        ];
+        Ok(names.into_iter().flatten().find(|name| !name.is_empty()).unwrap_or_default())
+    }
+
+    fn find_files(&self, here: &Path, variables: &Variables) -> Result<Vec<PathBuf>, Fault> {
+        if !self.files.paths.is_empty() {
+            return Ok(self.files.paths.clone());
         }
-        if let Some(listed) = self.variables(&here)?.values.get("COMPOSE_FILE").filter(|it| !it.is_empty()) {
-            return Ok(std::env::split_paths(listed).collect());
+        let setting = |name: &str| variables.values.get(name).map(String::as_str).filter(|it| !it.is_empty());
+        if let Some(listed) = setting("COMPOSE_FILE") {
+            return Ok(listed.split(setting("COMPOSE_PATH_SEPARATOR").unwrap_or(":")).map(PathBuf::from).collect());
         }
         let main = here.ancestors().flat_map(|dir| NAMES.map(|name| dir.join(name))).find(|path| path.exists());
         let main = main.ok_or_else(|| Fault::new("there is no compose.yaml here or above; name the file with -f"))?;
         let overrides = NAMES.map(|name| main.with_file_name(name.replace('.', ".override.")));
         Ok([main].into_iter().chain(overrides.into_iter().find(|path| path.exists())).collect())
     }
+}
 
-    /// This process's variables, over those of the environment files.
-    fn variables(&self, dir: &Path) -> Result<Variables, Fault> {
-        let own = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        let (mut variables, mut found) = (Variables { values: own.collect(), ..Variables::default() }, BTreeMap::new());
-        let usual = Some(dir.join(".env")).filter(|path| self.env_files.is_empty() && path.is_file());
-        for path in self.env_files.iter().chain(&usual) {
-            let what = || format!("read {}", path.display());
-            variables.read_file(&read(path).context(what)?, false, &mut found).context(what)?;
-        }
-        found.append(&mut variables.values);
-        Ok(Variables { values: found, ..variables })
+/// Adds the variables that are not set yet from some files, or else from `.env` in `dir`.
+pub(super) fn add_env_files(variables: &mut Variables, files: &[PathBuf], dir: &Path) -> Result<(), Fault> {
+    let mut found = BTreeMap::new();
+    let usual = Some(dir.join(".env")).filter(|path| files.is_empty() && path.is_file());
+    for path in files.iter().chain(&usual) {
+        let what = || format!("read {}", path.display());
+        variables.read_file(&read(path).context(what)?, false, &mut found).context(what)?;
     }
-}
-
-fn parse(path: &Path) -> Result<Value, Fault> {
-    let what = || format!("read {}", path.display());
-    let text = read(path).context(what)?;
-    let read = |shows_tags| {
-        // A snippet in an error could show a password.
-        let options = serde_saphyr::options! {
-            strict_booleans: true,
-            legacy_octal_numbers: true,
-            strict_indentation: false,
-            with_snippet: false,
-            non_finite_float_policy: serde_saphyr::NonFiniteFloatPolicy::AsString,
-            local_tags_as_maps: shows_tags,
-        };
-        serde_saphyr::from_str_with_options::<Value>(&text, options).map_err(|error| error.to_string()).context(what)
-    };
-    match mark_tags(read(true)?, &read(false)?) {
-        document @ Value::Object(_) => Ok(document),
-        _ => Err(Fault::new("it is no mapping with the key services")).context(what),
-    }
-}
-
-/// The parser shows a tag as a mapping with its name as the key. A real key is also in the `plain` document.
-fn mark_tags(tagged: Value, plain: &Value) -> Value {
-    let Value::Object(map) = tagged else { return plain.clone() };
-    let mark = |(key, value): (String, Value)| match plain.get(&key) {
-        Some(inner) => (key, mark_tags(value, inner)),
-        None => (format!("!{key}"), plain.clone()),
-    };
-    map.into_iter().map(mark).collect()
-}
-
-fn services(document: &mut Value) -> impl Iterator<Item = (&String, &mut Value)> {
-    document.get_mut("services").and_then(Value::as_object_mut).into_iter().flatten()
-}
-
-/// Fills in variables, and writes the keys that have two forms in the one by which they are merged.
-fn prepare(mut document: Value, variables: &Variables) -> Result<Value, String> {
-    interpolate(&mut document, "", variables)?;
-    for (_, service) in services(&mut document) {
-        let mut rewrite = |key: &str, long: &dyn Fn(&Value) -> Option<Value>| {
-            for pointer in [format!("/{key}"), format!("/{key}/{OVERRIDE}")] {
-                if let Some(value) = service.pointer_mut(&pointer)
-                    && let Some(rewritten) = long(value)
-                {
-                    *value = rewritten;
-                }
-            }
-        };
-        let pairs = |list: &Value, separators: &[char]| {
-            let pair = |text: String| {
-                text.split_once(separators)
-                    .map_or((text.clone(), Value::Null), |(name, value)| (name.into(), value.into()))
-            };
-            list.as_array()?.iter().map(|item| text_of(item).map(pair)).collect()
-        };
-        rewrite("build", &|it| Some(json!({ "context": it.as_str()? })));
-        rewrite("extends", &|it| Some(json!({ "service": it.as_str()? })));
-        rewrite("extra_hosts", &|it| pairs(it, &['=', ':']));
-        for key in ["env_file", "tmpfs"] {
-            rewrite(key, &|it| Some(json!([it.as_str()?])));
-        }
-        for key in ["environment", "build/args", "depends_on", "networks"] {
-            rewrite(key, &|it| pairs(it, &['=']));
-        }
-    }
-    Ok(document)
-}
-
-fn interpolate(value: &mut Value, path: &str, variables: &Variables) -> Result<(), String> {
-    match value {
-        Value::String(text) => *text = variables.interpolate(text).map_err(|why| format!("{}: {why}", &path[1..]))?,
-        Value::Array(items) => items.iter_mut().try_for_each(|item| interpolate(item, path, variables))?,
-        Value::Object(map) => {
-            map.iter_mut().try_for_each(|(key, it)| interpolate(it, &format!("{path}.{key}"), variables))?
-        }
-        Value::Null | Value::Bool(_) | Value::Number(_) => {}
-    }
+    found.append(&mut variables.values);
+    variables.values = found;
     Ok(())
-}
-
-/// A service, merged over those that it extends.
-fn extended(
-    document: &Value,
-    name: &str,
-    (dir, variables): (&Path, &Variables),
-    depth: usize,
-) -> Result<Value, String> {
-    let mut service =
-        document["services"].get(name).ok_or_else(|| format!("extends: there is no service {name:?}"))?.clone();
-    let Some(extends) = service.as_object_mut().and_then(|it| it.remove("extends")) else { return Ok(service) };
-    let base = extends["service"].as_str().unwrap_or_default();
-    let mut merged = match extends["file"].as_str().map(Path::new) {
-        _ if depth == EXTENDS_MAX => {
-            return Err(format!("services.{name}.extends: a cycle, or more than {EXTENDS_MAX} levels"));
-        }
-        Some(file) => {
-            let other = prepare(parse(&dir.join(file)).map_err(|fault| fault.to_string())?, variables)?;
-            let beside = Path::new(".").join(file.parent().unwrap_or(file));
-            rebased(extended(&other, base, (&dir.join(&beside), variables), depth + 1)?, &beside)
-        }
-        None => extended(document, base, (dir, variables), depth + 1)?,
-    };
-    merge(&mut merged, service, "");
-    Ok(merged)
-}
-
-/// A service of a file in `dir`, with its relative paths starting there.
-fn rebased(mut service: Value, dir: &Path) -> Value {
-    let moved = |path: &str| Value::from(dir.join(path).display().to_string());
-    if let Some(build) = service.get_mut("build").filter(|it| it.is_object())
-        && let Some(context) = Some(build["context"].as_str().unwrap_or(".")).filter(|it| !it.contains(':'))
-    {
-        build["context"] = moved(context);
-    }
-    for (key, field) in [("env_file", "path"), ("volumes", "source")] {
-        for entry in service.get_mut(key).and_then(Value::as_array_mut).into_iter().flatten() {
-            let is_path = key == "env_file" || entry["type"] == "bind";
-            let value = if entry.is_object() { &mut entry[field] } else { entry };
-            if let Some(path) = value.as_str().filter(|it| is_path || it.starts_with('.')) {
-                *value = moved(path);
-            }
-        }
-    }
-    service
-}
-
-fn merge(base: &mut Value, over: Value, key: &str) {
-    match (base, over) {
-        (base, Value::Object(mut over)) if over.contains_key(OVERRIDE) => *base = over[OVERRIDE].take(),
-        (Value::Object(base), Value::Object(over)) => {
-            for (key, value) in over {
-                match value.get(RESET) {
-                    Some(_) => drop(base.remove(&key)),
-                    None => merge(base.entry(&key).or_insert(Value::Null), value, &key),
-                }
-            }
-        }
-        (base, over @ Value::Object(_)) => {
-            *base = json!({});
-            merge(base, over, key);
-        }
-        (base, over) if ["command", "entrypoint", "test"].contains(&key) => *base = over,
-        (Value::Array(base), Value::Array(over)) => {
-            base.retain(|item| !over.contains(item));
-            base.extend(over);
-        }
-        (Value::Object(_) | Value::Array(_), Value::Null) => {}
-        (base, over) => *base = over,
-    }
 }

@@ -1,74 +1,109 @@
-//! `cairn compose`. The cluster knows nothing of Compose: each service becomes a job's file.
+//! `cairn compose`. Each service becomes a job's file. Beside those jobs, the cluster only keeps a row with the project's
+//! defaults and images.
 //!
 //! | step | files |
 //! |---|---|
-//! | one document | `load`, `variables` |
-//! | its services, with all errors and warnings | `application`, `service`, `network`, `mounts`, `fields` |
-//! | their jobs | `job_file` |
-//! | on a cluster | `up`, `cluster`, `secrets` |
+//! | one document | `load`, `document`, `variables` |
+//! | its services, with all errors and warnings | `application`, `service`, `network`, `mounts`, `binds`, `labels`, `defaults`, `fields` |
+//! | their jobs | `volumes`, `job_file` |
+//! | on a cluster | `cluster`, `prepare`, `images`, `secrets` |
+//! | the commands | `up`, `import`, `one_off`, `control`, `show`, `convert` |
 
 mod application;
+mod binds;
 mod cluster;
+mod control;
+mod convert;
+mod defaults;
+mod document;
 mod fields;
+mod images;
+mod import;
 mod job_file;
+mod labels;
 mod load;
 mod mounts;
 mod network;
+mod one_off;
+mod prepare;
 mod secrets;
 mod service;
+mod show;
 #[cfg(test)]
 mod tests;
 mod up;
 mod variables;
+mod volumes;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use cairn_drivers::source::build::{BUILDERS, Builder};
 use cairn_model::error::{Context, Fault};
-
 use cairn_model::rules::namespace::DEFAULT;
-use clap::Subcommand;
-use serde_json::json;
+use clap::{Args, Subcommand};
 
-use self::application::{Stored, assign_volumes};
+use self::application::Setting;
 use self::cluster::Cluster;
+use self::defaults::Defaults;
 use self::fields::Notes;
 pub(crate) use self::load::Source;
-use self::load::{Project, absolute, label};
+use self::load::{Files, Project, label};
 use self::service::Service;
 use crate::job::file::Local;
-use crate::{Connection, Failure, Output, output};
+use crate::{Connection, Failure};
 
 /// The commands for Compose files.
 #[derive(Subcommand)]
 pub(crate) enum ComposeCommand {
-    /// Build and check all services, then create or update their jobs, and wait until they are healthy
+    /// Build and check services, then create or update their jobs, and wait until they are healthy
     ///
-    /// A changed service gets a rolling update. If that fails, it is rolled back, the services that depend on it stay as
-    /// they are, and the exit status is 1. Ctrl-C leaves the jobs as far as they have come.
-    Up {
-        /// Program that builds images: docker, podman or buildah [default: the first that is installed]
-        #[arg(long, value_parser = builder)]
-        builder: Option<Builder>,
-        /// Use the images of the last build
-        #[arg(long)]
-        no_build: bool,
-        /// Remove the project's jobs that have no service in the file; their volumes stay
-        #[arg(long)]
-        remove_orphans: bool,
-        /// Accepted for Docker's sake: this is what the command always does
-        #[arg(short, long, aliases = ["build", "wait"], action = clap::ArgAction::Count)]
-        detach: u8,
-    },
+    /// A changed service gets a rolling update. If that fails, it is rolled back or halts, the services that depend on it
+    /// stay as they are, and the exit status is 1. Ctrl-C leaves the jobs as far as they have come.
+    Up(up::Up),
     /// Remove the project's jobs and secrets, and keep its volumes; with -p, it needs no file
     Down {
-        /// Delete its volumes, too
+        #[command(flatten)]
+        files: Files,
+        /// Delete its volumes too, except external ones
         #[arg(short, long)]
         volumes: bool,
+        /// Forget its defaults, and what its tags meant
+        #[arg(long)]
+        forget: bool,
+        /// Accepted for Docker's sake: this is what the command always does
+        #[arg(long)]
+        remove_orphans: bool,
     },
+    /// List the instances of services
+    Ps(show::Ps),
+    /// Print the output of services
+    Logs(show::Logs),
+    /// Run a command in a service's container, and exit with its status
+    Exec(one_off::Exec),
+    /// Run a command in a new container with a service's image, variables and volumes, and exit with its status
+    Run(one_off::Run),
+    /// Replace the instances of services, without reading changes to the file
+    Restart(Chosen),
+    /// Stop services, each before those that it depends on
+    Stop(Chosen),
+    /// Start stopped services, and wait until they are healthy
+    Start(Chosen),
+    /// Fetch what the services' tags mean today; the next up runs that
+    Pull(control::Pull),
+    /// Copy Docker's volumes, or other directories of this machine, into the project's volumes
+    ///
+    /// Stop the containers that write them first. Owners and modes are kept. This needs the role root.
+    #[command(after_help = "Examples:\n  sudo cairn compose import\n  cairn compose import db_data=/mnt/old/postgres")]
+    Import(import::Import),
+    /// Check the files, and print them as one, with their variables filled in; needs no cluster
+    Config(show::Config),
     /// Write a job file for each service, and print the commands that run them; needs no cluster
     Convert {
+        #[command(flatten)]
+        files: Files,
+        /// Behaviour where the file says nothing
+        #[arg(long, env = "CAIRN_COMPOSE_DEFAULTS", default_value = "cairn")]
+        defaults: Defaults,
         /// Directory for the files, which must not exist in it yet
         #[arg(long, default_value = "jobs")]
         dir: PathBuf,
@@ -76,6 +111,28 @@ pub(crate) enum ComposeCommand {
         #[arg(long, value_parser = builder)]
         builder: Option<Builder>,
     },
+}
+
+#[derive(Args)]
+pub(crate) struct Chosen {
+    /// Names of services [default: all]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Accepted for Docker's sake, with a warning: stop_grace_period counts
+    #[arg(short, long, value_name = "SECONDS")]
+    timeout: Option<u32>,
+    /// Accepted for Docker's sake, as is --wait: this is what the command always does
+    #[arg(long, alias = "wait", action = clap::ArgAction::Count)]
+    no_deps: u8,
+}
+
+impl Chosen {
+    fn services(&self) -> &[String] {
+        if self.timeout.is_some() {
+            tell!("warning: --timeout is ignored; each service has its stop_grace_period");
+        }
+        &self.services
+    }
 }
 
 fn builder(name: &str) -> Result<Builder, String> {
@@ -89,31 +146,66 @@ fn namespace(connection: &Connection) -> &str {
 impl ComposeCommand {
     /// Runs the command and returns the exit status.
     pub(crate) async fn run(&self, source: &Source, connection: &Connection) -> Result<i32, Failure> {
+        let output = connection.output;
         match self {
-            Self::Up { builder, no_build, remove_orphans, detach: _ } => {
-                let (project, builder) = (source.load()?, builder.unwrap_or_else(Builder::find));
-                let services = services(&project, builder)?;
-                up::up(connection, &project, services, Some(builder).filter(|_| !no_build), *remove_orphans).await
+            Self::Up(up) => up.run(source, connection).await?,
+            Self::Down { files, volumes, forget, remove_orphans: _ } => {
+                open(&source.with(files), connection).await?.0.down(*volumes, *forget, output).await?;
             }
-            Self::Down { volumes } => {
-                let name = source
-                    .project_name
-                    .as_deref()
-                    .map_or_else(|| source.load().map(|it| it.name), |it| Ok(label(it)))?;
-                Cluster::read(connection, &name).await?.down(*volumes, connection.output).await.map(|()| 0)
+            Self::Ps(ps) => {
+                let (cluster, project) = open(source, connection).await?;
+                ps.run(&cluster, project.as_ref(), output).await?;
             }
-            Self::Convert { dir, builder } => {
-                convert(connection, &source.load()?, dir, builder.unwrap_or_else(Builder::find)).map(|()| 0)
+            Self::Logs(logs) => return logs.run(&open(source, connection).await?.0).await,
+            Self::Exec(exec) => {
+                one_off::refuse_long_user(&exec.command)?;
+                return exec.run(&open(source, connection).await?.0).await;
+            }
+            Self::Run(run) => {
+                one_off::refuse_long_user(&run.command)?;
+                return run.run(source, connection).await;
+            }
+            Self::Stop(chosen) => {
+                let (cluster, project) = open(source, connection).await?;
+                control::stop(&cluster, project.as_ref(), chosen.services(), output).await?;
+            }
+            Self::Start(chosen) | Self::Restart(chosen) => {
+                let (cluster, project) = open(source, connection).await?;
+                let restarts = matches!(self, Self::Restart(_));
+                control::start(&cluster, project.as_ref(), chosen.services(), restarts, output).await?;
+            }
+            Self::Pull(pull) => pull.run(connection, source.load()?).await?,
+            Self::Import(import) => import.run(connection, &source.load()?).await?,
+            Self::Config(config) => config.run(source.load()?, output)?,
+            Self::Convert { files, defaults, dir, builder } => {
+                let setting = Setting { has_docker_defaults: *defaults == Defaults::Docker, ..Setting::default() };
+                let builder = builder.unwrap_or_else(Builder::find);
+                convert::convert(connection, &source.with(files).load()?, dir, builder, setting)?;
             }
         }
+        Ok(0)
     }
 }
 
-/// Reads a project's services, and prints the warnings. The error lists everything that is wrong.
-fn services(project: &Project, builder: Builder) -> Result<Vec<Service>, Fault> {
+/// For the commands that need no file if they have the project's name.
+async fn open(source: &Source, connection: &Connection) -> Result<(Cluster, Option<Project>), Failure> {
+    let (name, project) = match (&source.project_name, source.load()) {
+        (_, Ok(project)) => (project.name.clone(), Some(project)),
+        (Some(name), Err(_)) => (label(name), None),
+        (None, Err(fault)) => return Err(fault.into()),
+    };
+    let cluster = Cluster::read(connection, &name).await?;
+    if let Some(project) = &project {
+        cluster.check_name(project).await?;
+    }
+    Ok((cluster, project))
+}
+
+/// Reads a project's services. The error lists everything that is wrong.
+fn services(project: &Project, setting: &mut Setting, builder: Builder, warns: bool) -> Result<Vec<Service>, Fault> {
     let notes = Notes::default();
-    let services = application::read(project, builder, &notes);
-    for (why, keys) in notes.warnings.take() {
+    let services = application::read(project, setting, builder, &notes);
+    for (why, keys) in notes.warnings.take().into_iter().filter(|_| warns) {
         tell!("warning: {}: {why}", keys.join(", "));
     }
     let errors = notes.errors.take();
@@ -128,64 +220,4 @@ fn services(project: &Project, builder: Builder) -> Result<Vec<Service>, Fault> 
 /// Reads the text of a service's job, as a file in `dir`.
 fn parse(service: &Service, text: &str, dir: &Path) -> Result<Local, Fault> {
     Local::parse(text, &dir.join(&service.job), &[]).context(|| format!("convert the service {}", service.name))
-}
-
-fn convert(connection: &Connection, project: &Project, dir: &Path, builder: Builder) -> Result<(), Failure> {
-    let mut services = services(project, builder)?;
-    assign_volumes(&mut services, &Stored::default()).map_err(Failure::Refused)?;
-    let used = secrets::Prefixes::new(namespace(connection), &project.name).used(&services);
-    let keys: BTreeMap<_, _> = used.into_iter().map(|(name, (start, _))| (name.clone(), format!("{start}1"))).collect();
-    let mut files = Vec::new();
-    for service in &services {
-        let (path, text) =
-            (dir.join(format!("{}.toml", service.job)), job_file::text(service, &project.name, &absolute(dir), &keys));
-        parse(service, &text, dir)?;
-        if path.exists() {
-            return Err(Failure::Refused(format!("{} exists; delete it, or choose another --dir", path.display())));
-        }
-        if service.runs_once && !service.volume_owner.is_empty() {
-            tell!(
-                "warning: {} waits until {}/0 has a volume, which cairn volume import can create",
-                service.job,
-                service.volume_owner
-            );
-        }
-        if !["", &service.job].contains(&&*service.volume_owner) {
-            let (job, owner) = (&service.job, &service.volume_owner);
-            tell!(
-                "warning: {job} uses the volume of {owner}/0; if cairn volume list has their data elsewhere, change volumes_of"
-            );
-        }
-        files.push((path.display().to_string(), text));
-    }
-    cairn_sys::text::make_dir(dir).context(|| format!("create {}", dir.display()))?;
-    for (path, text) in &files {
-        // Interpolation may have put passwords there.
-        cairn_sys::text::write_new(Path::new(path), text, true).context(|| format!("write {path}"))?;
-    }
-    let builds: Vec<_> = services.iter().flat_map(|it| &it.build).map(|it| builder.command(it)).collect();
-    let paths: Vec<&str> = files.iter().map(|(path, _)| &**path).collect();
-    match connection.output {
-        Output::Json => {
-            output::json(&json!({ "project": project.name, "files": paths, "builds": builds, "secrets": keys }))
-        }
-        Output::Simple => paths.iter().for_each(|path| say!("{path}")),
-        Output::Table => {
-            for (name, place) in &keys {
-                if secrets::is_key(place) {
-                    say!("# first put the secret {name:?} into the key {place:?}");
-                } else {
-                    say!(
-                        "# first, for the secret {name:?}: cairn secret set {place} -n {} --file FILE",
-                        namespace(connection)
-                    );
-                }
-            }
-            let options = ["-n", namespace(connection)].into_iter().filter(|_| namespace(connection) != DEFAULT);
-            let runs =
-                paths.iter().map(|path| ["cairn", "job", "run", path].into_iter().chain(options.clone()).collect());
-            builds.into_iter().chain(runs).for_each(|words| say!("{}", shlex::try_join(words).unwrap_or_default()));
-        }
-    }
-    Ok(())
 }

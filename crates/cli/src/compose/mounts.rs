@@ -1,24 +1,25 @@
 //! A service's volumes, bind mounts, secrets and configs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use cairn_drivers::source::has_contents;
 use cairn_drivers::storage::user_files;
 use cairn_model::limits::{SECRET_BYTES_MAX, TEMPLATES_BYTES_MAX};
 use serde_json::{Value, json};
 
 use super::fields::Fields;
 use super::load::{Project, absolute, label};
+use super::volumes::Stored;
 
 /// Files that images mount to get the host's time zone.
 const TIME_ZONE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
 /// What a project declares at its top.
 pub(super) struct Declared {
-    volumes: BTreeSet<String>,
+    /// By their keys in the file: the name of each directory, and its name under Docker.
+    volumes: BTreeMap<String, (String, String)>,
     secrets: BTreeMap<String, Content>,
     configs: BTreeMap<String, Content>,
     /// Whether its secrets become sealed secrets, and not keys.
@@ -36,9 +37,20 @@ enum Content {
 }
 
 /// What a container has at a path.
+#[derive(Clone)]
 pub(super) enum Mounted {
     Volume {
         name: String,
+        is_read_only: bool,
+        origin: Origin,
+    },
+    /// A path in the project, until `binds` has decided what becomes of it.
+    Local {
+        path: PathBuf,
+        is_read_only: bool,
+    },
+    Host {
+        path: String,
         is_read_only: bool,
     },
     Shipped(PathBuf),
@@ -51,7 +63,16 @@ pub(super) enum Mounted {
     },
 }
 
+/// Where a volume's data is under Docker.
+#[derive(Clone)]
+pub(super) enum Origin {
+    Anonymous,
+    Named { key: String, docker_name: String },
+    Directory(PathBuf),
+}
+
 /// The contents of a template.
+#[derive(Clone)]
 pub(super) enum Text {
     Plain(String),
     Key(String),
@@ -65,16 +86,37 @@ pub(super) enum Text {
 }
 
 impl Declared {
-    pub(super) fn take(top: &mut Fields<'_>, project: &Project) -> Self {
-        let mut volumes = BTreeSet::<String>::new();
-        for (name, mut volume) in top.tables("volumes") {
+    pub(super) fn take(top: &mut Fields<'_>, project: &Project, stored: &mut Stored) -> Self {
+        let mut volumes = BTreeMap::<String, (String, String)>::new();
+        for (key, mut volume) in top.tables("volumes") {
             volume.parsed("driver", "local", |it| (it == "local").then_some(()));
-            volume.refuse("external driver_opts", "a volume belongs to a service; fill it with cairn volume import");
-            volume.ignore("name labels", "a volume is named after its service");
-            if let Some(other) = volumes.iter().find(|other| label(other) == label(&name)) {
-                top.error("volumes", format_args!("{other} and {name} would both be {}", label(other)));
+            volume.refuse("driver_opts", "mount that file system on a worker, and name its path in the service");
+            volume.ignore("labels", "volumes have no labels");
+            let mut name = volume.text("name");
+            let is_external = if volume.is_table("external") {
+                name = volume.table("external").text("name").or(name);
+                true
+            } else {
+                volume.flag("external") == Some(true)
+            };
+            if !is_external && name.is_some() {
+                let name = format!("{}_{key}", project.docker_name);
+                volume.warn(
+                    "name",
+                    format_args!("it serves only for an import; other projects find the volume as {name}"),
+                );
             }
-            volumes.insert(name);
+            let name = name.unwrap_or(if is_external { key.clone() } else { format!("{}_{key}", project.docker_name) });
+            let directory = if is_external { stored.link_external(&label(&name)) } else { label(&key) };
+            if let Some((other, _)) = volumes.iter().find(|(_, (other, _))| *other == directory) {
+                top.error(
+                    "volumes",
+                    format_args!(
+                        "{other} and {key} would both be the directory {directory}; give your own another name"
+                    ),
+                );
+            }
+            volumes.insert(key, (directory, name));
         }
         let seals = top.flag("x-cairn-seal-secrets").unwrap_or(false);
         let [secrets, configs] = ["secrets", "configs"].map(|kind| {
@@ -143,10 +185,14 @@ impl Declared {
         let why = match (&*kind, source) {
             ("tmpfs", _) => return Some(Mounted::Tmpfs(options.join(","))),
             ("volume", None) => {
-                return Some(Mounted::Volume { name: label(&format!("{service}-{target}")), is_read_only });
+                return Some(Mounted::Volume {
+                    name: label(&format!("{service}-{target}")),
+                    is_read_only,
+                    origin: Origin::Anonymous,
+                });
             }
-            ("volume", Some(name)) if self.volumes.contains(&name) => {
-                return Some(Mounted::Volume { name: label(&name), is_read_only });
+            ("volume", Some(key)) if let Some((name, docker_name)) = self.volumes.get(&key).cloned() => {
+                return Some(Mounted::Volume { name, is_read_only, origin: Origin::Named { key, docker_name } });
             }
             ("volume", Some(name)) => format!("{name} is not declared under volumes at the top; a path begins with ./"),
             ("bind", Some(path)) => match absolute(&project.dir.join(&path)) {
@@ -154,26 +200,34 @@ impl Declared {
                     entry.warn("source", "ignored; for a time zone, set the variable TZ");
                     return None;
                 }
-                local if path.starts_with('~') || path.starts_with('/') && !local.starts_with(&project.dir) => {
+                _ if path.ends_with("/docker.sock") => {
                     format!(
-                        "{path} is a path of the host, which is not supported; use a named volume, or a relative path"
+                        "{path}: Docker does not know Cairn's containers; for Traefik's labels see: cairn proxy enable --help"
                     )
                 }
-                local if has_contents(&local) || is_read_only && local.is_dir() => {
-                    if !is_read_only {
-                        entry.warn(
-                            "source",
-                            "shipped as a read-only copy; add :ro, or use a named volume if it is written",
-                        );
-                    }
-                    return Some(Mounted::Shipped(local));
+                _ if let Some(rest) = path.strip_prefix('~') => {
+                    let home = home(project);
+                    let path = absolute(Path::new(&format!("{home}/{rest}"))).display().to_string();
+                    return Some(Mounted::Host { path, is_read_only });
                 }
-                _ => format!("{path} is missing or empty, so there is nothing to ship; for data, use a named volume"),
+                local if path.starts_with('/') && !local.starts_with(&project.dir) => {
+                    return Some(Mounted::Host { path: local.display().to_string(), is_read_only });
+                }
+                path => return Some(Mounted::Local { path, is_read_only }),
             },
             _ => format!("the type {kind:?} is not supported, or lacks its source; write volume, bind or tmpfs"),
         };
         entry.error("source", why);
         None
+    }
+}
+
+/// What `~` means. It is the same with and without sudo, which only the first `up` may need.
+fn home(project: &Project) -> String {
+    let variables = &project.variables.values;
+    match variables.get("SUDO_USER").and_then(|name| nix::unistd::User::from_name(name).ok()?) {
+        Some(user) => user.dir.display().to_string(),
+        None => variables.get("HOME").cloned().unwrap_or("/root".into()),
     }
 }
 

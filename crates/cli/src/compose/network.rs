@@ -31,8 +31,6 @@ pub(super) fn take_networks(top: &mut Fields<'_>) {
 
 /// Takes the keys of a service's network. Returns the job's `network` and `ports`.
 pub(super) fn take(name: &str, service: &mut Fields<'_>) -> (Value, Value) {
-    // Every port is open within the network.
-    service.take("expose");
     service.ignore("dns dns_opt dns_search domainname", "containers use the name servers of their worker");
     service.refuse("mac_address external_links", ONE_NETWORK);
     let mode = |it: &str| ["host", "bridge", "default", ""].contains(&it).then_some(it == "host");

@@ -9,10 +9,13 @@ use cairn_model::rules::package::CAPABILITIES;
 use jiff::SignedDuration;
 use serde_json::{Map, Value, json};
 
+use super::document::INNER_VARIABLES;
 use super::fields::{Fields, text_of};
-use super::load::{self, Project, absolute, label};
-use super::mounts::{Declared, Mounted};
+use super::images::Policy;
+use super::load::{self, Project, absolute};
+use super::mounts::{Declared, Mounted, Origin};
 use super::network;
+use super::variables::Variables;
 use crate::units::{bytes, span_or_off};
 
 /// Compose's defaults.
@@ -21,6 +24,7 @@ const CHECK_TIME: &str = "30s";
 /// Of a service that runs once, with `restart: on-failure`. Docker has no limit, but `up` must end.
 const RETRIES: u32 = 5;
 
+#[derive(Clone)]
 pub(super) struct Service {
     pub(super) name: String,
     pub(super) job: String,
@@ -32,13 +36,20 @@ pub(super) struct Service {
     pub(super) dependencies: Vec<Dependency>,
     /// The arguments of the builder's `build`.
     pub(super) build: Option<Vec<String>>,
-    /// Its file says that it is not restarted after a success.
-    pub(super) may_end: bool,
+    /// `always`, `never`, or `on-failure` with an optional limit; empty if its file says nothing.
+    pub(super) restart: String,
+    pub(super) pull_policy: Option<Policy>,
+    pub(super) labels: BTreeMap<String, String>,
+    /// The ports that its file names in `expose`.
+    pub(super) exposed: Vec<u16>,
     pub(super) runs_once: bool,
-    /// The job whose first instance has its volumes; empty if it has none.
-    pub(super) volume_owner: String,
+    /// The instance whose volume has each of its directories.
+    pub(super) owners: BTreeMap<String, String>,
+    /// The services that have got its `backup`.
+    pub(super) backed_up_by: Vec<String>,
 }
 
+#[derive(Clone)]
 pub(super) struct Dependency {
     pub(super) service: String,
     pub(super) must_complete: bool,
@@ -56,12 +67,14 @@ impl Service {
         builder: Builder,
     ) -> Self {
         let service = &mut fields;
-        let job = format!("{}-{}", project.name, label(&name));
+        let job = project.job_of(&name);
         let platform = service.parsed("platform", "linux/amd64 or linux/arm64", |it| match it {
             "linux/amd64" | "linux/x86_64" => Some("linux/amd64"),
             "linux/arm64" | "linux/arm64/v8" | "linux/aarch64" => Some("linux/arm64"),
+            "" => Some(""),
             _ => None,
         });
+        let platform = platform.filter(|name| !name.is_empty());
         let mut image = service.text("image");
         let build = service.has("build").then(|| {
             let tag = format!("localhost/{job}:latest");
@@ -72,6 +85,8 @@ impl Service {
         if image.is_none() {
             service.error("image", "missing; a service needs image or build");
         }
+        let exposed = service.list("expose");
+        let exposed = exposed.iter().filter_map(|it| text_of(it)?.trim_end_matches("/tcp").parse().ok()).collect();
         let (network, ports) = network::take(&name, service);
         // `[""]` means none, too, and unlike an empty list is not left out of the file.
         let entrypoint =
@@ -97,7 +112,11 @@ impl Service {
         });
         let mut deploy = service.table("deploy");
         take_resources(service, deploy.table("resources"), &mut keys);
-        let may_end = take_lifecycle(service, deploy, &mut keys);
+        let labels = [service.take("labels"), deploy.take("labels")];
+        let labels = labels.iter().flatten().filter_map(Value::as_object).flatten();
+        let labels =
+            labels.map(|(name, value)| (name.to_ascii_lowercase(), text_of(value).unwrap_or_default())).collect();
+        let restart = take_lifecycle(service, deploy, &mut keys);
         take_unsupported(service);
         Self {
             extension: service.table("x-cairn").take_all(),
@@ -107,14 +126,41 @@ impl Service {
             job,
             keys,
             build,
-            may_end,
+            restart,
+            labels,
+            exposed,
+            pull_policy: service.parsed("pull_policy", Policy::EXPECTED, |text| text.parse().ok()),
             runs_once: false,
-            volume_owner: String::new(),
+            owners: BTreeMap::new(),
+            backed_up_by: Vec::new(),
         }
     }
 
     pub(super) fn volumes(&self) -> impl Iterator<Item = &String> {
-        self.mounts.values().filter_map(|it| if let Mounted::Volume { name, .. } = it { Some(name) } else { None })
+        self.origins().map(|(name, _)| name)
+    }
+
+    pub(super) fn origins(&self) -> impl Iterator<Item = (&String, &Origin)> {
+        self.mounts
+            .values()
+            .filter_map(|it| if let Mounted::Volume { name, origin, .. } = it { Some((name, origin)) } else { None })
+    }
+
+    /// A key of its job's file.
+    pub(super) fn key(&self, key: &str) -> &Value {
+        self.extension.get(key).unwrap_or(&self.keys[key])
+    }
+
+    pub(super) fn first_instance(&self) -> String {
+        format!("{}/0", self.job)
+    }
+
+    pub(super) fn is_global(&self) -> bool {
+        self.key("count") == "all"
+    }
+
+    pub(super) fn has_host_path(&self) -> bool {
+        self.mounts.values().any(|mounted| matches!(mounted, Mounted::Host { .. }))
     }
 }
 
@@ -153,25 +199,31 @@ fn take_variables(mut fields: Fields<'_>, project: &Project) -> Vec<(String, Opt
 }
 
 fn take_environment(service: &mut Fields<'_>, project: &Project) -> Value {
-    let mut found = BTreeMap::new();
+    let written = take_variables(service.table("environment"), project);
+    // An environment file can refer to these.
+    let mut found =
+        BTreeMap::from_iter(written.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))));
     for mut file in service.entries("env_file", |path| json!({ "path": path })) {
         let path = project.dir.join(file.text("path").unwrap_or_default());
         let is_raw = file.parsed("format", "raw", |it| (it == "raw").then_some(())).is_some();
         if file.flag("required") != Some(false) || path.exists() {
             let text = load::read(&path).map_err(|error| error.to_string());
-            if let Err(why) = text.and_then(|text| project.variables.read_file(&text, is_raw, &mut found)) {
+            let mut variables = Variables { values: project.variables.values.clone(), ..Variables::default() };
+            let inner = take_variables(file.table(INNER_VARIABLES), project).into_iter();
+            variables.values.extend(inner.filter_map(|(name, value)| Some((name, value?))));
+            if let Err(why) = text.and_then(|text| variables.read_file(&text, is_raw, &mut found)) {
                 file.error("path", format_args!("{}: {why}", path.display()));
             }
+            project.variables.unset.borrow_mut().append(&mut variables.unset.take());
         }
     }
-    let all = found
-        .into_iter()
-        .map(|(name, value)| (name, Some(value)))
-        .chain(take_variables(service.table("environment"), project));
-    all.map(|(name, value)| {
-        (name, value.map(|text| text.replace("{key:", "\\{key:").replace("{secret:", "\\{secret:")))
-    })
-    .collect()
+    let all = found.into_iter().map(|(name, value)| (name, Some(value))).chain(written);
+    all.map(|(name, value)| (name, value.as_deref().map(as_text))).collect()
+}
+
+/// A variable's value in which a job's file finds no placeholder.
+pub(super) fn as_text(value: &str) -> String {
+    value.replace("{key:", "\\{key:").replace("{secret:", "\\{secret:")
 }
 
 fn take_build(mut build: Fields<'_>, project: &Project) -> Vec<String> {
@@ -281,8 +333,8 @@ fn take_resources(service: &mut Fields<'_>, mut resources: Fields<'_>, keys: &mu
     reservations.refuse("devices generic_resources", "a container gets no devices");
 }
 
-/// Takes the count, the updates and the restarts. Returns whether the service is not to be restarted after a success.
-fn take_lifecycle(service: &mut Fields<'_>, mut deploy: Fields<'_>, keys: &mut Value) -> bool {
+/// Takes the count, the updates and the restarts. Returns [`Service::restart`].
+fn take_lifecycle(service: &mut Fields<'_>, mut deploy: Fields<'_>, keys: &mut Value) -> String {
     keys["count"] = deploy.number("replicas").or(service.number("scale")).into();
     if deploy
         .parsed("mode", "replicated or global", |it| ["replicated", "global"].contains(&it).then_some(it == "global"))
@@ -300,25 +352,23 @@ fn take_lifecycle(service: &mut Fields<'_>, mut deploy: Fields<'_>, keys: &mut V
         ["start-first", "stop-first"].into_iter().find(|one| *one == it)
     });
     keys["exclusive"] = (order == Some("stop-first")).then_some(true).into();
-    update.ignore("delay failure_action max_failure_ratio", "a failed update is rolled back");
-    deploy.ignore("rollback_config", "a failed update is rolled back");
-    deploy.ignore("placement endpoint_mode labels", "for placement, write a job's keys under x-cairn");
+    keys["update"]["stop_first"] = (order == Some("start-first")).then_some(false).into();
+    update.ignore("delay failure_action max_failure_ratio", "write a job's key update under x-cairn");
+    deploy.ignore("rollback_config", "write a job's key update under x-cairn");
+    deploy.ignore("placement endpoint_mode", "for placement, write a job's keys under x-cairn");
     let mut policy = deploy.table("restart_policy");
     policy.ignore("delay max_attempts window", "an instance is restarted with a backoff of up to a minute");
-    let may_end = |text: &str| match text.split(':').next()? {
-        "no" | "false" | "none" | "on-failure" => Some(true),
-        "always" | "unless-stopped" | "any" | "" => Some(false),
+    let known = |text: &str| match text.split(':').next()? {
+        "no" | "false" | "none" => Some("never".to_owned()),
+        "always" | "unless-stopped" | "any" => Some("always".into()),
+        "on-failure" | "" => Some(text.into()),
         _ => None,
     };
-    let restart =
-        service.parsed("restart", "no, always, on-failure or unless-stopped", |it| may_end(it).map(|_| it.to_owned()));
-    let restart = policy
-        .parsed("condition", "none, on-failure or any", |it| may_end(it).map(|_| it.to_owned()))
-        .or(restart)
-        .unwrap_or_default();
+    let restart = service.parsed("restart", "no, always, on-failure or unless-stopped", known);
+    let restart = policy.parsed("condition", "none, on-failure or any", known).or(restart).unwrap_or_default();
     keys["retries"] =
         restart.strip_prefix("on-failure").map(|rest| rest.trim_start_matches(':').parse().unwrap_or(RETRIES)).into();
-    may_end(&restart) == Some(true)
+    restart
 }
 
 fn take_dependencies(service: &mut Fields<'_>) -> Vec<Dependency> {
@@ -339,10 +389,11 @@ fn take_dependencies(service: &mut Fields<'_>) -> Vec<Dependency> {
 }
 
 fn take_unsupported(service: &mut Fields<'_>) {
-    service.ignore("labels label_file annotations", "jobs have no labels");
-    service.ignore("logging attach", "see the output with cairn job logs");
-    service.ignore("stdin_open tty", "for a terminal, use cairn task exec");
-    service.ignore("pull_policy pull_refresh_after develop", "each up builds, and asks the registry for the tag");
+    service.ignore("label_file annotations", "jobs have no labels");
+    service.ignore("logging attach", "see the output with cairn compose logs");
+    service.ignore("stdin_open tty", "for a terminal, use cairn compose exec");
+    service.ignore("pull_refresh_after", "write a pull_policy such as every_12h");
+    service.ignore("develop", "each up builds");
     service.ignore("shm_size", "/dev/shm can take half of the worker's memory");
     service.ignore("security_opt", "every container has Cairn's own seccomp filter");
     service.ignore("group_add", "a user has the groups that the image gives it");

@@ -1,5 +1,8 @@
 use cairn_model::proto::v1::JobSpec;
 
+use serde_json::json;
+
+use super::volumes::{Held, Stored, assign};
 use super::*;
 
 /// A project of these files, of which those that end in `.yaml` are merged.
@@ -10,18 +13,39 @@ struct Converted {
 }
 
 fn convert(files: &[(&str, &str)]) -> Converted {
+    convert_in(Setting::default(), files)
+}
+
+fn docker() -> Setting {
+    Setting { has_docker_defaults: true, ..Setting::default() }
+}
+
+fn held(service: &str, directories: &str) -> Held {
+    let used = directories.split_whitespace().map(String::from).collect();
+    Held { owner: format!("my-shop-{service}/0"), used, is_own: true, ..Held::default() }
+}
+
+fn convert_in(mut setting: Setting, files: &[(&str, &str)]) -> Converted {
     let dir = tempfile::tempdir().unwrap();
     cairn_sys::text::make_dir(&dir.path().join("sub")).unwrap();
     files.iter().for_each(|(name, text)| cairn_sys::text::write_new(&dir.path().join(name), text, false).unwrap());
-    let files = files.iter().filter(|it| it.0.ends_with(".yaml")).map(|(name, _)| dir.path().join(name)).collect();
-    let project = Source { files, project_name: Some("My_Shop".into()), ..Source::default() }.load().unwrap();
+    let paths = files.iter().filter(|it| it.0.ends_with(".yaml")).map(|(name, _)| dir.path().join(name)).collect();
+    let project =
+        Source { files: Files { paths }, project_name: Some("My_Shop".into()), ..Source::default() }.load().unwrap();
     let notes = Notes::default();
-    let mut services = application::read(&project, BUILDERS[0], &notes);
-    assign_volumes(&mut services, &Stored::default()).unwrap();
+    let mut services = application::read(&project, &mut setting, BUILDERS[0], &notes);
+    assign(&mut services, &setting.stored).unwrap();
+    volumes::pass_backups(&mut services).unwrap();
     Converted { services, notes, dir }
 }
 
 impl Converted {
+    /// Parts of a service's file, by JSON pointers.
+    fn keys(&self, name: &str, pointers: &str) -> serde_json::Value {
+        let file = json!(self.job(name).0);
+        pointers.split(' ').map(|pointer| json!(file.pointer(pointer))).collect()
+    }
+
     fn job(&self, name: &str) -> (toml::Table, JobSpec) {
         assert_eq!(self.notes.errors.take(), [""; 0]);
         let service = self.services.iter().find(|it| it.name == name).unwrap();
@@ -117,7 +141,7 @@ fn every_key_that_is_not_applied_is_named() {
     let file = "
 services:
   a: { image: a, privileged: true, imgae: b, tty: true, ports: ['80:99999'], depends_on: [b, c], deploy: { replica: 2 } }
-  b: { volumes: [./data:/a, /var/run/docker.sock:/b, lost:/c, ./a.yaml:/d], depends_on: [a], secrets: [s] }
+  b: { volumes: [./lost.conf:/a.conf, /var/run/docker.sock:/b, lost:/c, ./a.yaml:/d], depends_on: [a], secrets: [s] }
   off: { profiles: [debug], privileged: true }
 ";
     let notes = convert(&[("a.yaml", file)]).notes;
@@ -125,11 +149,11 @@ services:
         notes.errors.take().iter().map(|it| it.split(':').next().unwrap().replace("services.", "")).collect();
     keys.sort();
     let expected = "a.depends_on a.deploy.replica a.imgae a.ports[0].target a.privileged b.image b.secrets[0].source \
-                    b.volumes[0].source b.volumes[1].source b.volumes[2].source services";
+                    b.volumes b.volumes[1].source b.volumes[2].source services";
     assert_eq!(keys.join(" "), expected);
     assert_eq!(
         Vec::from_iter(notes.warnings.take().into_values().flatten()),
-        ["services.a.tty", "services.b.volumes[3].source"]
+        ["services.a.tty", "./a.yaml of b", "./lost.conf of b"]
     );
 }
 
@@ -145,13 +169,122 @@ volumes: { x: , y: , z: }
 ";
     let mut services = convert(&[("a.yaml", file)]).services;
     let mut owners = |having: &str| {
-        let stored = Stored { owners: having.chars().map(|it| format!("my-shop-{it}")).collect(), ..Stored::default() };
-        assign_volumes(&mut services, &stored)
-            .ok()
-            .map(|()| String::from_iter(services.iter().map(|it| &it.volume_owner[8..])))
+        let volumes = having.chars().map(|it| held(&it.to_string(), "")).collect();
+        assign(&mut services, &Stored { volumes, ..Stored::default() }).ok()?;
+        Some(String::from_iter(services.iter().map(|it| &it.owners.values().next().unwrap()[8..9])))
     };
     assert_eq!([owners(""), owners("cd"), owners("bc")], [Some("bbbd".into()), Some("cccd".into()), None]);
-    let directories = vec![("z".into(), "my-shop-renamed".into())];
-    assign_volumes(&mut services, &Stored { directories, ..Stored::default() }).unwrap();
-    assert_eq!(services[3].volume_owner, "my-shop-renamed");
+    let stored = Stored { volumes: vec![held("renamed", "z"), held("a", "x"), held("b", "y")], ..Stored::default() };
+    let it = convert_in(Setting { stored, ..Setting::default() }, &[("a.yaml", file)]);
+    assert_eq!(it.keys("d", "/volumes_of"), json!(["my-shop-renamed/0"]));
+    assert_eq!(
+        it.keys("c", "/volumes /volumes_of /more_volumes"),
+        json!([["x"], "my-shop-a/0", { "y": "my-shop-b/0" }])
+    );
+}
+
+#[test]
+fn an_included_file_has_its_own_directory_and_variables() {
+    let main = "include: [sub/part.yml]\nservices: { db: { user: '${ONLY_INNER:-outer}' } }";
+    let part = "services: { db: { image: 'db:$IN_BOTH', environment: [ONLY_INNER], env_file: more, volumes: ['./.env:/e:ro', './data:/d'] } }";
+    let it = convert(&[
+        ("a.yaml", main),
+        ("b.yaml", "# nothing"),
+        (".env", "IN_BOTH=1"),
+        ("sub/part.yml", part),
+        ("sub/more", "MORE=$ONLY_INNER"),
+        ("sub/.env", "IN_BOTH=2\rONLY_INNER=x\r"),
+    ]);
+    assert_eq!(
+        it.keys("db", "/image/name /image/user /env/ONLY_INNER /env/MORE /artifacts/0/path /volumes/0"),
+        json!(["db:1", "outer", "x", "x", "./sub/.env", "dir--sub-data"])
+    );
+    let path = it.dir.path().join("cycle.yml");
+    cairn_sys::text::write_new(&path, "include: [cycle.yml]", false).unwrap();
+    let error = Source { files: Files { paths: vec![path] }, ..Source::default() }.load().err().unwrap();
+    assert!(error.to_string().contains("a cycle"));
+}
+
+/// Projects find their data by these names.
+#[test]
+fn the_names_of_directories_never_change() {
+    assert_eq!(
+        ["./a/b", "./a-b", "../a/b"].map(binds::directory_name),
+        ["dir--a-b", "dir--a-b--5be78ce8", "dir--a-b--49012980"]
+    );
+}
+
+#[test]
+fn a_filled_directory_is_a_volume_with_dockers_defaults_and_stays_one() {
+    let file = "services: { web: { image: a, volumes: ['./sub:/s'] }, proxy: { image: a, volumes: ['./sub:/s:ro'] } }";
+    let stored = Stored { volumes: vec![held("web", "dir--sub")], ..Stored::default() };
+    let volumes = [Setting::default(), docker(), Setting { stored, ..Setting::default() }]
+        .map(|setting| convert_in(setting, &[("a.yaml", file), ("sub/photo", "")]).keys("proxy", "/volumes/0"));
+    assert_eq!(json!(volumes), json!([[null], ["dir--sub"], ["dir--sub"]]));
+}
+
+#[test]
+fn dockers_defaults_add_keys_and_a_released_project_gets_none() {
+    let file = "
+services:
+  seed: { image: a }
+  once: { image: a, restart: 'no', ports: [80] }
+  db: { image: a, restart: always, volumes: [/data] }
+";
+    let keys = |setting| {
+        let it = convert_in(setting, &[("a.yaml", file)]);
+        json!(["seed", "once", "db"].map(|name| it.keys(name, "/restart /update")))
+    };
+    assert_eq!(
+        keys(docker()),
+        json!([["on-failure", { "stop_first": true }], ["never", null], [null, { "rollback": false }]])
+    );
+    assert_eq!(keys(Setting::default()), json!([[null, null], ["never", null], [null, null]]));
+    assert_eq!(
+        keys(Setting { ignores_restart: true, ..Setting::default() }),
+        json!([[null, null], [null, null], [null, null]])
+    );
+}
+
+#[test]
+fn a_sharers_backup_goes_to_the_owner() {
+    let file = "
+services:
+  a: { image: a, volumes: ['x:/x'] }
+  b: { image: a, volumes: ['x:/x'], x-cairn: { backup: { run: '0 * * * *', to: /repo, env: { RESTIC_PASSWORD: '{secret:a}' } } } }
+volumes: { x: }
+";
+    let stored = Stored { volumes: vec![held("a", "x")], ..Stored::default() };
+    let it = convert_in(Setting { stored, ..Setting::default() }, &[("a.yaml", file)]);
+    assert_eq!(["a", "b"].map(|name| it.job(name).1.backup.is_some()), [true, false]);
+}
+
+#[test]
+fn labels_become_routes_only_if_those_expose_no_more() {
+    let routes = |rule: &str, more: &str| {
+        let labels = [format!("traefik.http.routers.r.rule={rule}"), format!("traefik.{more}")];
+        let file = json!({ "services": { "web": { "image": "a", "expose": [81], "labels": labels } } });
+        let it = convert_in(Setting { has_proxy: true, ..Setting::default() }, &[("a.yaml", &file.to_string())]);
+        let routes = it.job("web").1.service.unwrap().routes;
+        Vec::from_iter(routes.iter().map(|it| format!("{}{} {} {}", it.hosts[0], it.path, it.port, it.is_plain)))
+    };
+    assert_eq!(routes("Host(`a.test`)", "http.routers.r.entrypoints=web"), ["a.test route-81 true"]);
+    assert_eq!(
+        routes(
+            "(Host(`a.test`) || Host(`b.test`)) && PathPrefix(`/api`)",
+            "http.services.s.loadBalancer.server.port=9"
+        ),
+        ["a.test/api route-9 false", "b.test/api route-9 false"]
+    );
+    for (rule, more) in [
+        ("Host(`a.test`)", "enable=false"),
+        ("Host(`a.test`)", "http.routers.r.middlewares=auth@file"),
+        ("Host(`a.test`)", "http.routers.r.entrypoints=internal"),
+        ("Host(`a.test`)", "http.routers.admin.middlewares=auth"),
+        ("Host(`a.test`) && ClientIP(`10.0.0.0/8`)", "enable=true"),
+        ("Host(`a.test`) && !PathPrefix(`/admin`)", "enable=true"),
+        ("Host(`a.test`) || Host(`b.test`) && PathPrefix(`/api`)", "enable=true"),
+    ] {
+        assert_eq!(routes(rule, more), [""; 0], "{rule} {more}");
+    }
 }

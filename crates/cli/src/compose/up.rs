@@ -1,161 +1,169 @@
 //! `cairn compose up`: checks every job, and only then runs them, each after its dependencies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_drivers::source::build::Builder;
-use cairn_jobs::change::keep_count;
-use cairn_model::error::Context as _;
-use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{self, JobSpec, RunPhase, TaskOptions};
-use cairn_model::rules::service::lender;
+use cairn_model::proto::v1::{self, JobSpec, RunPhase};
+use cairn_model::rules::backup::job_of;
+use cairn_model::rules::route::options_of;
+use cairn_model::rules::service::is_alike;
 use cairn_sdk::client::{Client, ClientError};
+use clap::Args;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use super::application::{Stored, assign_volumes};
-use super::cluster::{Cluster, POLL};
-use super::load::Project;
-use super::secrets::Secrets;
+use super::application::select;
+use super::cluster::Cluster;
+use super::defaults::Defaults;
+use super::images::Policy;
+use super::load::{Files, Source};
+use super::prepare::Preparation;
 use super::service::Service;
-use super::{job_file, parse};
-use crate::{Connection, Failure, Output, job, output, upload};
+use super::volumes;
+use crate::admin::volume::backups;
+use crate::{Connection, Failure, Output, job, output};
 
-/// How many polls the creation of a volume may take, with the download of its image: ten minutes.
-const CREATION_POLLS: u32 = 3_000;
-
-/// `builder` is `None` if nothing is to be built. Returns the exit status.
-pub(super) async fn up(
-    connection: &Connection,
-    project: &Project,
-    mut services: Vec<Service>,
+#[derive(Args)]
+pub(crate) struct Up {
+    /// Services to bring up, with those that they depend on [default: all]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    #[command(flatten)]
+    files: Files,
+    /// Behaviour where the file says nothing; the project remembers it, and a new one has cairn
+    #[arg(long, env = "CAIRN_COMPOSE_DEFAULTS")]
+    defaults: Option<Defaults>,
+    /// When to ask the registry for a tag, whatever pull_policy says: always, missing or never
+    #[arg(long, value_name = "POLICY")]
+    pull: Option<Policy>,
+    /// Leave the services alone that these depend on
+    #[arg(long)]
+    no_deps: bool,
+    /// Also replace the instances of the named services that are unchanged
+    #[arg(long)]
+    force_recreate: bool,
+    /// Program that builds images: docker, podman or buildah [default: the first that is installed]
+    #[arg(long, value_parser = super::builder)]
     builder: Option<Builder>,
-    removes_orphans: bool,
-) -> Result<i32, Failure> {
-    let cluster = Cluster::read(connection, &project.name).await?;
-    let client = &cluster.client;
-    let stored = cluster.stored().await?;
-    assign_volumes(&mut services, &stored).map_err(Failure::Refused)?;
-    let orphans = cluster.orphans(project);
-    check_neighbours(&cluster, &services, &stored, &orphans, removes_orphans)?;
-    let secrets = Secrets::plan(client, cluster.secrets_prefixes(), &services).await?;
-    let read = |it| parse(it, &job_file::text(it, &project.name, &project.dir, &secrets.places), &project.dir);
-    let files = services.iter().map(read).collect::<Result<Vec<_>, _>>()?;
-    for service in &services {
-        if let Some((builder, arguments)) = builder.zip(service.build.as_ref()) {
-            builder.build(arguments).context(|| format!("build the service {}", service.name))?;
-        }
-    }
-    let mut specs = Vec::new();
-    for (service, mut local) in services.iter().zip(files) {
-        local.draft.qualify(super::namespace(connection))?;
-        local.pin(Some(client)).await.map_err(|failure| failure.about(format_args!("service {}", service.name)))?;
-        let (mut spec, sources) = (local.draft.spec, local.sources);
-        let stored = client.get_job(&spec.name).await?;
-        if local.draft.keeps_count {
-            keep_count(&mut spec, &stored);
-        }
-        // A renamed service gets its routes once the old job is removed.
-        let mut planned = spec.clone();
-        if let Some(service) = planned.service.as_mut().filter(|it| removes_orphans && !it.routes.is_empty()) {
-            let claims = client.list_routes().await?.routes.into_iter().flat_map(|route| route.claim);
-            for freed in claims.filter(|claim| orphans.iter().any(|name| client.qualified(name) == claim.job)) {
-                for route in service.routes.iter_mut().filter(|route| route.path == freed.path) {
-                    route.hosts.retain(|host| *host != freed.host);
-                }
+    /// Use the images of the last build
+    #[arg(long)]
+    no_build: bool,
+    /// Remove the project's jobs that have no service in the file; their volumes stay
+    #[arg(long)]
+    remove_orphans: bool,
+    /// Accepted for Docker's sake: this is what the command always does
+    #[arg(short, long, aliases = ["build", "wait", "quiet-pull"], action = clap::ArgAction::Count)]
+    detach: u8,
+}
+
+impl Up {
+    pub(super) async fn run(&self, source: &Source, connection: &Connection) -> Result<(), Failure> {
+        let mut project = source.with(&self.files).load()?;
+        project.activate(&self.services)?;
+        let builder = self.builder.unwrap_or_else(Builder::find);
+        let mut cluster = Cluster::read(connection, &project.name).await?;
+        let mut setting = cluster.setting(&project, self.defaults).await?;
+        let all = super::services(&project, &mut setting, builder, true)?;
+        let mut preparation = Preparation {
+            project: &project,
+            cluster,
+            setting,
+            all,
+            builder: (!self.no_build).then_some(builder),
+            pull: self.pull,
+            removes_orphans: self.remove_orphans,
+        };
+        let imports = preparation.plan_volumes(&select(&preparation.all, &self.services, self.no_deps))?;
+        let services = select(&preparation.all, &self.services, self.no_deps);
+        warn(&preparation, &services);
+        let (specs, secrets) = preparation.prepare(&services, &imports).await?;
+
+        let cluster = &preparation.cluster;
+        back_up_what_updates_use(&preparation, &services, &specs).await?;
+        let mut failed = run_all(Some(connection.output), &cluster.client, &services, &specs).await?;
+        for (service, spec) in services.iter().zip(&specs).filter(|_| self.force_recreate) {
+            let is_named = self.services.is_empty() || self.services.contains(&service.name);
+            let is_unchanged = cluster.jobs.get(&service.job).is_some_and(|before| is_alike(before, spec));
+            let runs = cluster.client.get_job(&spec.name).await?.job.is_some_and(|job| !job.stopped);
+            if failed.is_empty() && is_named && is_unchanged && runs && !service.runs_once {
+                let report = job::restart(&cluster.client, &spec.name).await?;
+                failed.extend((!report.is_success).then_some(report.words));
             }
-            service.routes.retain(|route| !route.hosts.is_empty());
         }
-        if let Some(why) = job::plan::objection(client, &planned, &stored).await? {
-            return Err(Failure::Refused(format!("service {}: {why}; nothing is changed", service.name)));
+        secrets.prune(&cluster.client, cluster.own().map(|(name, _)| name)).await?;
+        if failed.is_empty() {
+            return Ok(());
         }
-        specs.push(spec);
-        // The next service then pulls no layer again.
-        upload::send(client, &sources).await?;
-    }
-
-    if let Some(why) = crate::route::conflict(specs.iter()) {
-        return Err(Failure::Refused(format!("{why}; nothing is changed")));
-    }
-    secrets.store(client).await?;
-    if removes_orphans {
-        cluster.remove(&orphans).await?;
-    }
-    for (_, spec) in services.iter().zip(&specs).filter(|(it, _)| needs_early_volume(it, &services, &stored)) {
-        create_volume(&cluster, spec).await?;
-    }
-    let failed = run_all(connection, client, &services, &specs).await?;
-    secrets.prune(client, cluster.own().map(|(name, _)| name)).await?;
-    match failed.is_empty() {
-        true => Ok(0),
-        false => Err(Failure::Refused(format!("project {} is not up to date: {}", project.name, failed.join("; ")))),
+        Err(Failure::Refused(format!("project {} is not up to date: {}", project.name, failed.join("; "))))
     }
 }
 
-/// Whether a service's volume must exist before it runs, for a job that runs once and cannot create it.
-fn needs_early_volume(owner: &Service, all: &[Service], stored: &Stored) -> bool {
-    !stored.owners.contains(&owner.job) && all.iter().any(|it| it.runs_once && it.volume_owner == owner.job)
-}
-
-/// Refuses what would harm the cluster's other jobs, and warns of what is left behind.
-fn check_neighbours(
-    cluster: &Cluster,
+/// An application migrates its database, and a sharer its owner's files. So those get the backup that they ask for before
+/// their own updates.
+async fn back_up_what_updates_use(
+    preparation: &Preparation<'_>,
     services: &[Service],
-    stored: &Stored,
-    orphans: &[String],
-    removes_orphans: bool,
+    specs: &[JobSpec],
 ) -> Result<(), Failure> {
-    for service @ Service { name, job, volume_owner, .. } in services {
-        let refuse = |why: String| Err(Failure::Refused(format!("service {name}: {why}")));
-        if cluster.jobs.contains_key(job) && cluster.own().all(|(own, _)| own != job) {
-            return refuse(format!("the job {job} exists, and is not of this project; choose another name with -p"));
-        }
-        if cluster.jobs.get(job).is_some_and(|it| it.service.is_some()) && needs_early_volume(service, services, stored)
-        {
-            return refuse(format!(
-                "its new volume must be created while it does not run; first: cairn job stop --remove {job}"
-            ));
-        }
-        // Two databases must not open the same files.
-        let shares = |orphan: &&String| lender(&cluster.jobs[*orphan]).is_some_and(|(owner, _)| owner == volume_owner);
-        if let Some(orphan) =
-            orphans.iter().find(shares).filter(|_| !removes_orphans && !cluster.jobs.contains_key(job))
-        {
-            return refuse(format!("{orphan} has left the file, and still uses its volume; add --remove-orphans"));
+    let Preparation { cluster, setting, all, .. } = preparation;
+    let is_updated =
+        |(it, spec): &(&Service, &JobSpec)| cluster.jobs.get(&it.job).is_some_and(|old| !is_alike(old, spec));
+    let updated =
+        Vec::from_iter(services.iter().zip(specs).filter(is_updated).map(|(service, _)| service.name.clone()));
+    if updated.is_empty() {
+        return Ok(());
+    }
+    let used = select(all, &updated, false);
+    let mut jobs =
+        BTreeSet::from_iter(used.iter().flat_map(|service| service.owners.values()).map(|owner| job_of(owner)));
+    jobs.retain(|job| {
+        let policy = cluster.jobs.get(*job).and_then(|spec| spec.backup.as_ref());
+        // The cluster backs up those that are updated themselves.
+        policy.is_some_and(|policy| policy.precedes_updates) && updated.iter().all(|name| cluster.job_of(name) != *job)
+    });
+    for service in services
+        .iter()
+        .filter(|it| !jobs.is_empty() && updated.contains(&it.name) && it.extension.contains_key("backup"))
+    {
+        if cluster.client.get_job(&service.job).await?.job.is_some_and(|job| !job.stopped) {
+            tell!(
+                "warning: {0} may write between these backups; for one moment of all, first: cairn compose stop {0}",
+                service.name
+            );
         }
     }
-    if !orphans.is_empty() && !removes_orphans {
-        tell!("warning: the file has no service for {}; to remove such jobs, add --remove-orphans", orphans.join(", "));
+    for held in setting.stored.volumes.iter().filter(|held| held.is_own && jobs.contains(job_of(&held.owner))) {
+        tell!("backing {} up before the update of {}", held.owner, updated.join(", "));
+        let stored = backups::store_quietly(&cluster.client, cluster.client.qualified(&held.owner)).await;
+        stored.map_err(|failure| {
+            failure.about(format_args!("no service is updated, because {} has no backup", held.owner))
+        })?;
     }
     Ok(())
 }
 
-/// Only an instance creates a volume. This starts one whose program does nothing, and removes its job again.
-async fn create_volume(cluster: &Cluster, owner: &JobSpec) -> Result<(), Failure> {
-    let (client, name) = (&cluster.client, lender(owner).map_or("", |(job, _)| job));
-    let service = Some(v1::Service { count: 1, ..v1::Service::default() });
-    let mut spec = JobSpec { name: owner.name.clone(), steps: owner.steps.clone(), service, ..JobSpec::default() };
-    for step in &mut spec.steps {
-        step.task.iter_mut().for_each(|task| task.command = ["/dev/init", "--version"].map(String::from).into());
-        step.options = step.options.take().map(|options| TaskOptions { health: None, ..options });
+/// Warns of what is left behind, and of neighbours.
+fn warn(preparation: &Preparation<'_>, services: &[Service]) {
+    let Preparation { project, cluster, setting, all, removes_orphans, .. } = preparation;
+    let orphans = cluster.orphans(project);
+    if !orphans.is_empty() && !removes_orphans {
+        tell!("warning: the file has no service for {}; to remove such jobs, add --remove-orphans", orphans.join(", "));
     }
-    tell!("creating the volume of {name}/0");
-    client.put_job(spec, None).await?;
-    let mut why = "no worker has started it; see: cairn job plan".to_owned();
-    for _ in 0..CREATION_POLLS {
-        let attempts = client.get_job(name).await?.instances.into_iter().flat_map(|task| task.attempts);
-        match attempts.filter_map(|attempt| attempt.exit).last() {
-            Some(exit) if exit.reason() == Reason::NotStarted => {
-                why = exit.message;
-                break;
-            }
-            Some(_) if client.get_volume(&format!("{name}/0")).await?.is_some_and(|volume| volume.is_made) => {
-                return cluster.remove(&[name.into()]).await;
-            }
-            _ => client.pause(POLL).await,
+    volumes::warn_of_unused(&project.name, all, &setting.stored);
+    for service in services {
+        for owner in service.backed_up_by.iter().filter(|owner| services.iter().all(|it| it.name != **owner)) {
+            tell!("warning: a change to the backup of {} takes effect with: cairn compose up {owner}", service.name);
         }
     }
-    cluster.remove(&[name.into()]).await?;
-    Err(Failure::Refused(format!("cannot create the volume of {name}/0: {why}")))
+    let networked = cluster.jobs.values().filter_map(options_of).filter(|options| options.network.is_some());
+    let others = BTreeSet::from_iter(networked.map(|it| &*it.project).filter(|it| !["", &project.name].contains(it)));
+    if !others.is_empty() && services.iter().any(|service| !service.keys["network"].is_null()) {
+        tell!(
+            "warning: this project shares its network with {}, and each reaches all ports of the other; to separate them, \
+             give each a namespace with -n",
+            Vec::from_iter(others).join(", ")
+        );
+    }
 }
 
 async fn deploy(client: &Client, spec: &JobSpec) -> Result<job::Report, Failure> {
@@ -170,9 +178,10 @@ async fn deploy(client: &Client, spec: &JobSpec) -> Result<job::Report, Failure>
     job::deploy(client, spec.clone(), None).await
 }
 
-/// Runs each job as soon as its dependencies are healthy or complete. Returns what has failed.
-async fn run_all(
-    connection: &Connection,
+/// Runs each job as soon as its dependencies are healthy or complete. Returns what has failed. Without `format`, it
+/// leaves standard output alone.
+pub(super) async fn run_all(
+    format: Option<Output>,
     client: &Client,
     services: &[Service],
     specs: &[JobSpec],
@@ -199,9 +208,10 @@ async fn run_all(
         }
         let report = report?;
         let is_up = report.is_success;
-        match connection.output {
-            Output::Json => drop(documents.insert(services[at].name.clone(), report.document)),
-            output => drop(report.print(output)),
+        match format {
+            Some(Output::Json) => drop(documents.insert(services[at].name.clone(), report.document)),
+            Some(output) => drop(report.print(output)),
+            None => tell!("{}", report.words),
         }
         results.insert(&services[at].name, if is_up { Ok(()) } else { Err(report.words) });
         if is_up {
@@ -216,7 +226,7 @@ async fn run_all(
             failing.push(at);
         }
     }
-    if connection.output == Output::Json {
+    if format == Some(Output::Json) {
         output::json(&serde_json::json!({ "services": documents }));
     }
     let failure = |Service { name, .. }: &Service| match results.get(name) {

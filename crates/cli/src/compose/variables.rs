@@ -36,6 +36,15 @@ fn split_braced(text: &str) -> Option<(&str, &str)> {
 }
 
 impl Variables {
+    pub(super) fn of_process() -> Self {
+        let own = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        let mut values = BTreeMap::from_iter(own);
+        if let Ok(dir) = std::path::absolute(".") {
+            values.entry("PWD".into()).or_insert(dir.display().to_string());
+        }
+        Self { values, ..Self::default() }
+    }
+
     pub(super) fn interpolate(&self, text: &str) -> Result<String, String> {
         self.expand(text, &BTreeMap::new())
     }

@@ -1,0 +1,249 @@
+//! All that comes before jobs run, for `up` and `run`: first every check, and then secrets and volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_drivers::source::build::Builder;
+use cairn_jobs::change::keep_count;
+use cairn_model::error::Context as _;
+use cairn_model::ids::NodeId;
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::{self, JobSpec, SharedDirectory, TaskOptions};
+use cairn_model::rules::backup::job_of;
+use cairn_model::rules::route::options_of;
+use cairn_model::rules::volume::sharing;
+use cairn_sdk::client::Client;
+
+use super::application::Setting;
+use super::cluster::{Cluster, POLL};
+use super::images::{self, Policy};
+use super::import::{self, Directories};
+use super::load::Project;
+use super::secrets::Secrets;
+use super::service::Service;
+use super::{defaults, job_file, parse, volumes};
+use crate::{Failure, job, upload};
+
+/// How many polls the creation of a volume may take, with the download of its image: ten minutes.
+const CREATION_POLLS: u32 = 3_000;
+
+pub(super) struct Preparation<'a> {
+    pub(super) project: &'a Project,
+    pub(super) cluster: Cluster,
+    pub(super) setting: Setting,
+    /// The services of all active profiles.
+    pub(super) all: Vec<Service>,
+    /// `None` if nothing is to be built.
+    pub(super) builder: Option<Builder>,
+    /// It overrides the services' own.
+    pub(super) pull: Option<Policy>,
+    pub(super) removes_orphans: bool,
+}
+
+impl Preparation<'_> {
+    /// Assigns all volumes, and returns the imports that those of `chosen` need.
+    pub(super) fn plan_volumes(&mut self, chosen: &[Service]) -> Result<BTreeMap<String, Directories>, Failure> {
+        // The directories of a group are copied together, so that they get one volume.
+        let mut filled = import::filled(&self.all, &self.setting.stored);
+        for group in volumes::groups(&self.all) {
+            if !chosen.iter().flat_map(Service::volumes).any(|name| group.contains(name)) {
+                filled.retain(|name, _| !group.contains(name));
+            }
+        }
+        let imports = import::plan(filled, &mut self.all, &mut self.setting).map_err(Failure::Refused)?;
+        volumes::pass_backups(&mut self.all).map_err(Failure::Refused)?;
+        Ok(imports)
+    }
+
+    /// Returns the jobs of some services, ready to be put.
+    pub(super) async fn prepare(
+        &mut self,
+        services: &[Service],
+        imports: &BTreeMap<String, Directories>,
+    ) -> Result<(Vec<JobSpec>, Secrets), Failure> {
+        let client = &self.cluster.client.clone();
+        let orphans = self.cluster.orphans(self.project);
+        let early = self.early_volumes(services)?;
+        for service in services {
+            let checked = volumes::check(service, &self.setting.stored).and(self.check_neighbours(service, &orphans));
+            checked.map_err(|why| Failure::Refused(format!("service {}: {why}", service.name)))?;
+        }
+        let secrets = Secrets::plan(client, self.cluster.secrets_prefixes(), services).await?;
+        let removed = if self.removes_orphans { &orphans[..] } else { &[] };
+        let specs = self.specify(services, &secrets, removed).await?;
+
+        for (owner, directories) in imports {
+            let worker = match import::linked_home(directories, &self.all, &self.setting.stored) {
+                None => best_worker(client, owner, &specs).await?,
+                linked => linked,
+            };
+            let sent = import::send(&self.cluster, owner, directories, (worker, false), &mut self.setting.stored).await;
+            sent.inspect_err(|_| tell!("a directory that is only read needs :ro; another user can copy one with: cairn compose import ./DIR"))?;
+        }
+        self.cluster.remember(self.project).await?;
+        secrets.store(client).await?;
+        self.cluster.remove(removed).await?;
+        for (owner, at) in early {
+            create_volume(&self.cluster, job_of(&owner), &specs[at]).await?;
+        }
+        Ok((specs, secrets))
+    }
+
+    /// Builds, pins and checks each job, and uploads its files.
+    async fn specify(
+        &mut self,
+        services: &[Service],
+        secrets: &Secrets,
+        removed: &[String],
+    ) -> Result<Vec<JobSpec>, Failure> {
+        let client = &self.cluster.client.clone();
+        let project = self.project;
+        let read = |it| parse(it, &job_file::text(it, &project.name, &project.dir, &secrets.places), &project.dir);
+        let files = services.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+        // A service may run the image that another builds.
+        let images = BTreeSet::from_iter(services.iter().map(|service| service.keys["image"]["name"].as_str()));
+        for service in self.all.iter().filter(|service| images.contains(&service.keys["image"]["name"].as_str())) {
+            if let Some((builder, arguments)) = self.builder.zip(service.build.as_ref()) {
+                builder.build(arguments).context(|| format!("build the service {}", service.name))?;
+            }
+        }
+        let mut specs = Vec::new();
+        for (service, mut local) in services.iter().zip(files) {
+            local.draft.qualify(&self.cluster.namespace)?;
+            let policy =
+                self.pull.or(service.pull_policy).or(self.setting.has_docker_defaults.then_some(Policy::Missing));
+            self.cluster.pin(service, &mut local, policy).await?;
+            let (mut spec, sources) = (local.draft.spec, local.sources);
+            let stored = client.get_job(&spec.name).await?;
+            if local.draft.keeps_count {
+                keep_count(&mut spec, &stored);
+            }
+            // A renamed service gets its routes once the old job is removed.
+            let mut planned = spec.clone();
+            if let Some(service) = planned.service.as_mut().filter(|it| !removed.is_empty() && !it.routes.is_empty()) {
+                let claims = client.list_routes().await?.routes.into_iter().flat_map(|route| route.claim);
+                for freed in claims.filter(|claim| removed.iter().any(|name| client.qualified(name) == claim.job)) {
+                    for route in service.routes.iter_mut().filter(|route| route.path == freed.path) {
+                        route.hosts.retain(|host| *host != freed.host);
+                    }
+                }
+                service.routes.retain(|route| !route.hosts.is_empty());
+            }
+            if let Some(why) = job::plan::objection(client, &planned, &stored).await? {
+                return Err(Failure::Refused(format!("service {}: {why}; nothing is changed", service.name)));
+            }
+            defaults::warn_of_update(
+                service,
+                &job::newest(&stored),
+                &spec,
+                policy.is_some() || images::is_built(service),
+            );
+            specs.push(spec);
+            // The next service then pulls no layer again.
+            upload::send(client, &sources).await?;
+        }
+
+        if let Some(why) = crate::route::conflict(specs.iter()) {
+            return Err(Failure::Refused(format!("{why}; nothing is changed")));
+        }
+        Ok(specs)
+    }
+
+    /// The new volumes that their owners would create too late, each with the index of a service that mounts it.
+    fn early_volumes(&self, services: &[Service]) -> Result<BTreeMap<String, usize>, Failure> {
+        let mut early = BTreeMap::new();
+        for (at, service) in services.iter().enumerate() {
+            for owner in service.owners.values().filter(|owner| self.setting.stored.find(owner).is_none()) {
+                let own = services.iter().position(|other| other.first_instance() == *owner);
+                if !service.runs_once && own.is_some_and(|own| own <= at) {
+                    continue;
+                }
+                let job = job_of(owner);
+                if self.cluster.jobs.get(job).is_some_and(|it| it.service.is_some()) {
+                    return Err(Failure::Refused(format!(
+                        "service {}: its new volume must be created while {job} does not run; first: cairn job stop --remove {job}",
+                        service.name
+                    )));
+                }
+                let creator = early.entry(owner.clone()).or_insert(own.unwrap_or(at));
+                if volumes::is_bound(service, &self.setting.stored) {
+                    *creator = at;
+                }
+            }
+        }
+        Ok(early)
+    }
+
+    /// Refuses what would harm the cluster's other jobs.
+    fn check_neighbours(&self, service: &Service, orphans: &[String]) -> Result<(), String> {
+        let cluster = &self.cluster;
+        let job = &cluster.job_of(&service.name);
+        if cluster.jobs.contains_key(job) && cluster.own().all(|(own, _)| own != job) {
+            return Err(format!("the job {job} exists, and is not of this project; choose another name with -p"));
+        }
+        // Two databases must not open the same files.
+        let shares = |orphan: &&String| service.owners.values().any(|owner| uses(&cluster.jobs[*orphan], owner));
+        match orphans.iter().find(shares) {
+            Some(orphan) if !self.removes_orphans && !cluster.jobs.contains_key(job) => {
+                Err(format!("{orphan} has left the file, and still uses its volume; add --remove-orphans"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn uses(spec: &JobSpec, owner: &str) -> bool {
+    options_of(spec).into_iter().flat_map(sharing::owners).any(|other| other == owner)
+}
+
+/// Where the scheduler would put the services that are going to use a volume, if they had none.
+async fn best_worker(client: &Client, owner: &str, specs: &[JobSpec]) -> Result<Option<NodeId>, Failure> {
+    let is_free =
+        |it: &TaskOptions| it.scheduling.is_none() && cairn_model::rules::host_path::mounts(it).next().is_none();
+    let pickiest = specs.iter().min_by_key(|spec| (!uses(spec, owner), options_of(spec).is_none_or(is_free)));
+    let mut spec = JobSpec { backup: None, ..pickiest.cloned().unwrap_or_default() };
+    for options in spec.steps.iter_mut().flat_map(|step| &mut step.options) {
+        (options.volumes, options.volumes_of, options.more_volumes) = Default::default();
+        options.package.iter_mut().for_each(|package| package.mounts.retain(|mount| mount.name.is_empty()));
+        // The plan leaves out instances that would stay as they are.
+        options.project.clear();
+    }
+    let plan = job::plan::placement(client, &spec).await?.unwrap_or_default();
+    let mut candidates = plan.tasks.iter().flat_map(|task| &task.choice).flat_map(|choice| &choice.candidates);
+    Ok(candidates.next().map(|best| NodeId(best.worker)))
+}
+
+/// Only an instance creates a volume. This starts one whose program does nothing, and removes its job again.
+async fn create_volume(cluster: &Cluster, name: &str, user: &JobSpec) -> Result<(), Failure> {
+    let client = &cluster.client;
+    let service = Some(v1::Service { count: 1, ..v1::Service::default() });
+    let mut spec = JobSpec { name: client.qualified(name), steps: user.steps.clone(), service, ..JobSpec::default() };
+    for step in &mut spec.steps {
+        step.task.iter_mut().for_each(|task| task.command = ["/dev/init", "--version"].map(String::from).into());
+        let options = step.options.get_or_insert_default();
+        options.health = None;
+        let first = std::mem::replace(&mut options.volumes_of, format!("{name}/0"));
+        options
+            .more_volumes
+            .extend(options.volumes.drain(..).map(|name| SharedDirectory { name, owner: first.clone() }));
+        let own = options.more_volumes.extract_if(.., |shared| shared.owner == options.volumes_of);
+        options.volumes = own.map(|shared| shared.name).collect();
+    }
+    tell!("creating the volume of {name}/0");
+    client.put_job(spec, None).await?;
+    let mut why = "no worker has started it; see: cairn job plan".to_owned();
+    for _ in 0..CREATION_POLLS {
+        let attempts = client.get_job(name).await?.instances.into_iter().flat_map(|task| task.attempts);
+        match attempts.filter_map(|attempt| attempt.exit).last() {
+            Some(exit) if exit.reason() == Reason::NotStarted => {
+                why = exit.message;
+                break;
+            }
+            Some(_) if client.get_volume(&format!("{name}/0")).await?.is_some_and(|volume| volume.is_made) => {
+                return cluster.remove(&[name.into()]).await;
+            }
+            _ => client.pause(POLL).await,
+        }
+    }
+    cluster.remove(&[name.into()]).await?;
+    Err(Failure::Refused(format!("cannot create the volume of {name}/0: {why}")))
+}
