@@ -34,7 +34,7 @@ pub(crate) struct Restores;
 #[async_trait(?Send)]
 impl Load for Restores {
     async fn converged(&self, run: &Run) -> Result<(), Verdict> {
-        if !run.cluster.plan.has_backups && !run.rng("has a restore").chance(RESTORES_PERMILLE) {
+        if !run.cluster.plan.has_backups() && !run.rng("has a restore").chance(RESTORES_PERMILLE) {
             return Ok(());
         }
         run.ask(start(&run.cluster.world)).await

@@ -37,7 +37,7 @@ pub(crate) struct Sites;
 #[async_trait(?Send)]
 impl Load for Sites {
     async fn converged(&self, run: &Run) -> Result<(), Verdict> {
-        if !run.cluster.plan.has_sites && !run.rng("has sites").chance(SITES_PERMILLE) {
+        if !run.cluster.plan.has_sites() && !run.rng("has sites").chance(SITES_PERMILLE) {
             return Ok(());
         }
         run.ask(start(&run.cluster.world)).await

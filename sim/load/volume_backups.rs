@@ -56,7 +56,7 @@ pub(crate) struct VolumeBackups;
 
 fn is_active(run: &Run) -> bool {
     let plan = &run.cluster.plan;
-    plan.runs_services(&run.cluster.world.rng) && (plan.has_backups || run.rng("has backups of volumes").chance(400))
+    plan.runs_services(&run.cluster.world.rng) && (plan.has_backups() || run.rng("has backups of volumes").chance(400))
 }
 
 #[async_trait(?Send)]

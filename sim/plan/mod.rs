@@ -147,12 +147,6 @@ pub struct Plan {
     /// Whether hosts store blobs, and services bring artifacts, images and WebAssembly.
     #[serde(default)]
     pub has_packages: bool,
-    /// Whether volumes are backed up and a cluster is restored. Some other runs do either by chance.
-    #[serde(default)]
-    pub has_backups: bool,
-    /// Whether sites get routes and certificates. Some other runs do that by chance.
-    #[serde(default)]
-    pub has_sites: bool,
     /// Whether workers have private networks, in which clients run VMs.
     #[serde(default)]
     pub has_networks: bool,
@@ -372,8 +366,6 @@ impl Plan {
             has_executor: false,
             has_objects: false,
             has_packages: false,
-            has_backups: false,
-            has_sites: false,
             has_networks: false,
             lease_reads: false,
             retention: Retention::default(),
@@ -470,8 +462,6 @@ impl Plan {
             has_executor: false,
             has_objects: false,
             has_packages: false,
-            has_backups: false,
-            has_sites: false,
             has_networks: false,
             lease_reads: rng.stream("plan/lease reads").chance(400),
             retention: Retention {
@@ -525,9 +515,19 @@ impl Plan {
         plan
     }
 
+    /// Whether volumes are backed up and a cluster is restored. Some other runs do either by chance.
+    pub(crate) fn has_backups(&self) -> bool {
+        self.aim.as_deref() == Some("backups-and-restores")
+    }
+
+    /// Whether sites get routes and certificates. Some other runs do that by chance.
+    pub(crate) fn has_sites(&self) -> bool {
+        self.aim.as_deref() == Some("sites-and-certificates")
+    }
+
     /// Whether the load of services is active. `rng` is that of the seed.
     pub(crate) fn runs_services(&self, rng: &Rng) -> bool {
-        let is_planned = self.has_services || self.has_packages || self.has_backups;
+        let is_planned = self.has_services || self.has_packages || self.has_backups();
         self.submitters > 0 && (is_planned || rng.stream("services").chance(200))
     }
 }
@@ -613,10 +613,10 @@ impl fmt::Display for Plan {
         if self.has_networks {
             writeln!(f, "workers have private networks")?;
         }
-        if self.has_sites {
+        if self.has_sites() {
             writeln!(f, "sites get certificates")?;
         }
-        if self.has_backups {
+        if self.has_backups() {
             writeln!(f, "volumes are backed up, and a cluster is restored")?;
         }
         if self.has_packages {

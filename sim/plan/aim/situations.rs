@@ -613,10 +613,11 @@ pub(super) const AIMS: &[(&str, Aim)] = &[
         plan.faults.push((at, Fault::Kill { node, down: Duration::from_secs(45) }));
         plan.faults.push((at + Duration::from_secs(1), Fault::Remove { node, returns: false, cut: None }));
     }),
-    ("sites-and-certificates", |_, plan| (plan.has_sites, plan.clients) = (true, 1)),
+    // See `Plan::has_sites` and `Plan::has_backups`.
+    ("sites-and-certificates", |_, plan| plan.clients = 1),
     ("backups-and-restores", |rng, plan| {
         run_elsewhere(plan);
-        (plan.has_backups, plan.workers, plan.submitters, plan.tasks, plan.clients) = (true, 2, 1, 2, 1);
+        (plan.workers, plan.submitters, plan.tasks, plan.clients) = (2, 1, 2, 1);
         for _ in 0..4 {
             let (node, down) = (plan.nodes + rng.range(0, 2) as Place, millis(rng, 50, 6_000));
             add(rng, plan, 40_000, Fault::Kill { node, down });
