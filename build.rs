@@ -25,7 +25,7 @@ const STORED_AS_JSON: [&str; 13] = [
 ];
 
 /// Messages and oneofs that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
-const HASHED: [&str; 28] = [
+const HASHED: [&str; 29] = [
     "Attempt",
     "AttemptProgress",
     "AttemptProgress.end",
@@ -38,6 +38,7 @@ const HASHED: [&str; 28] = [
     "Job",
     "JoinRequest",
     "LocateActorReply",
+    "NetworkService",
     "Operation",
     "Operation.Call",
     "Operation.Promise",
