@@ -8,7 +8,7 @@ use cairn_model::io::FORWARDED;
 use cairn_model::io::{Channel, Launcher, as_member};
 use cairn_model::proto::v1::TaskSpec;
 use cairn_model::proto::v1::exec_client::ExecClient;
-use cairn_model::proto::v1::{ExecInput, ExecOutput, NamespacePermission, exec_server};
+use cairn_model::proto::v1::{ContainerCommand, ExecInput, ExecOutput, NamespacePermission, exec_server};
 use cairn_server::Server;
 use cairn_state::{audit, task};
 use futures_util::future::BoxFuture;
@@ -25,6 +25,13 @@ pub(super) struct ExecService {
     pub(super) server: Option<Arc<Server>>,
 }
 
+/// What the audit log has before a command that does not run like its container's program. Values may be secrets.
+fn describe(ContainerCommand { user, dir, env, command: _ }: &ContainerCommand) -> String {
+    let names = env.iter().map(|variable| ("-e", variable.split('=').next().unwrap_or_default()));
+    let options = [("-u", &**user), ("-w", &**dir)].into_iter().chain(names).filter(|(_, value)| !value.is_empty());
+    options.map(|(option, value)| format!("{option} {value:.100?} ")).collect()
+}
+
 #[tonic::async_trait]
 impl exec_server::Exec for ExecService {
     type RunStream = BoxStream<'static, Result<ExecOutput, Status>>;
@@ -35,6 +42,7 @@ impl exec_server::Exec for ExecService {
         let mut rest = request.into_inner();
         let first = rest.message().await?.unwrap_or_default();
         let start = first.start.clone().unwrap_or_default();
+        let settings = start.in_container.as_ref().map(describe).unwrap_or_default();
         let spec =
             TaskSpec { command: start.in_container.map_or(start.command, |it| it.command), ..Default::default() };
         task::check_submitted(Some(&spec)).map_err(|reject| Status::invalid_argument(reject.to_string()))?;
@@ -43,7 +51,7 @@ impl exec_server::Exec for ExecService {
         if let Some((server, access)) = server {
             let Reached { worker, name } = access.reach((start.task, token), NamespacePermission::Exec).await?;
             let command = shlex::try_join(spec.command.iter().map(String::as_str)).unwrap_or_default();
-            access.audit(audit::entry("exec", name, command)).await?;
+            access.audit(audit::entry("exec", name, settings + &command)).await?;
             if worker != server.identity.id {
                 return match super::reach::promptly(server, forward(access.channel(worker)?, input)).await {
                     Ok(output) => Ok(output.map(StreamExt::boxed)),
