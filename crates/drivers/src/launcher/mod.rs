@@ -466,6 +466,12 @@ impl Launcher for Shims {
     fn prepare(&self, request: &LaunchRequest) -> Readiness {
         let options = &request.options;
         let Some(package) = &options.package else { return vm_readiness(&*self.blobs, request) };
+        // An update finds this out while the old instance still runs.
+        for mount in package.mounts.iter().filter(|mount| !mount.host_path.is_empty()) {
+            if let Err(error) = driver::container::open_host_path(Path::new(&mount.host_path)) {
+                return Readiness::Failed(error.to_string());
+            }
+        }
         let program = driver::select(options).recipe(options, &self.machine(), self.users.distrusts(&request.launch));
         let prepared = program.and_then(|program| package::prepare(package, program, &self.blobs, &self.prepared));
         prepared.unwrap_or_else(|error| Readiness::Failed(error.to_string()))

@@ -38,6 +38,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::ids::SHIFT;
 use self::ids::{Account, Ids};
+pub(crate) use self::mounts::open_host_path;
 use self::network::Network;
 use super::{Attempt, Configured, Driver, Machine, Mount, Owners, Share, find_program};
 use crate::attempt::SCRATCH;
@@ -279,9 +280,6 @@ impl Driver for Container {
     fn prepare(&self, attempt: &Attempt, words: &[String]) -> Result<Command, String> {
         let prepare = || {
             let (settings, scratch): (Settings, _) = (attempt.settings()?, attempt.dir.join(SCRATCH));
-            for Mount(path, ..) in settings.mounts.iter().filter(|Mount(source, ..)| source.starts_with('/')) {
-                mounts::open_host_path(Path::new(path))?;
-            }
             volumes::create_missing(attempt, &settings).map_err(stages::during("fill its volume"))?;
             fs::write(scratch.join(STAGE_PID), std::process::id().to_string())?;
             let (lower, shares) =

@@ -97,7 +97,7 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 /// Follows no link, because a container may have put one there that leads out of what is allowed.
-pub(super) fn open_host_path(path: &Path) -> io::Result<File> {
+pub(crate) fn open_host_path(path: &Path) -> io::Result<File> {
     use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
     let opened = match openat2(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS) {
         Err(rustix::io::Errno::LOOP) => Err(io::Error::other("it leads through a symbolic link; name the real path")),
