@@ -63,9 +63,34 @@ fn imported_data_is_shared_moved_and_restored() {
     lab.done("compose exec web rm /kept/a");
     lab.done("volume restore shop-web/1");
     until("the file is back", || lab.cairn("compose exec web cat /kept/a").stdout == b"precious\n");
+    // As under Docker, only the named volume goes.
     lab.done("compose down --volumes");
     lab.done(UP);
-    assert_eq!(lab.done("compose exec web cat /uploads/a /kept/a"), "photo\nprecious");
+    assert_eq!(lab.done("compose exec web cat /uploads/a /kept/a"), "photo\nnew\nprecious");
+    assert_eq!(lab.done("compose exec db ls /data"), "");
+
+    // The next up may be an update, and no job would be there to back up.
+    let count_backups = || lab.done("volume backups shop-web/0 -o simple").lines().count();
+    let before = count_backups();
+    lab.done("compose down");
+    lab.done(UP);
+    assert_eq!(count_backups(), before + 1);
+    lab.done("compose down --volumes");
+}
+
+#[test]
+fn a_missing_path_of_the_worker_costs_no_instance() {
+    let (lab, _nodes) = start("  web: { <<: *box, volumes: ['data:/data', '$OUTSIDE:/outside'] }");
+    let outside = tempfile::tempdir().unwrap();
+    let outside = outside.path().display();
+    lab.done(&format!("worker allow-path 2 {outside}"));
+    lab.write(".env", &format!("OUTSIDE={outside}"));
+    lab.done(&format!("{UP} --defaults docker"));
+    lab.done("compose exec web touch /first");
+
+    lab.write(".env", &format!("OUTSIDE={outside}/missing"));
+    lab.refused(UP, "does not exist");
+    lab.done("compose exec web cat /first");
     lab.done("compose down");
 }
 
@@ -89,6 +114,7 @@ fn the_daily_commands_work_as_under_docker() {
         "b seeded"
     );
     assert_eq!(lab.cairn("compose exec --user app web id").status.code(), Some(2));
+    assert_eq!(lab.cairn("compose run -p 8080:80 web id").status.code(), Some(2));
     let output = lab.cairn("compose run --rm --builder buildah db sh -c 'cat /data/log; exit 7'");
     assert_eq!((&*output.stdout, output.status.code()), (&b"seeded\n"[..], Some(7)));
     assert_eq!(
@@ -101,6 +127,8 @@ fn the_daily_commands_work_as_under_docker() {
     assert_eq!(lab.done("compose ps -q"), "");
     lab.done("compose start web db");
     lab.done("compose restart db");
+    lab.done(&format!("{UP} --no-deps --scale web=3 web"));
+    assert_eq!(lab.done("compose ps -q web").lines().count(), 3);
 
     lab.sh(HUB, "umoci config --image oci:base --config.env MAJOR=18");
     let majors = || ["db", "web"].map(|name| lab.done(&format!("compose exec {name} sh -c 'echo $MAJOR'")));

@@ -26,6 +26,13 @@ pub(super) struct Setting {
     pub(super) jobs: BTreeMap<String, cairn_model::proto::v1::JobSpec>,
 }
 
+impl Setting {
+    /// Whether 0.4 has brought the project up, and its file is to mean what it meant then.
+    pub(super) fn is_as_released(&self) -> bool {
+        self.ignores_restart && !self.has_docker_defaults
+    }
+}
+
 /// The services of the active profiles, each after its dependencies.
 pub(super) fn read(project: &Project, setting: &mut Setting, builder: Builder, notes: &Notes) -> Vec<Service> {
     let mut top = Fields::top(project.document.clone(), notes);

@@ -18,14 +18,17 @@ use super::load::{Project, label, relative, short_hash};
 use super::mounts::{Mounted, Origin};
 use super::service::Service;
 
+/// How the directories of such paths begin. Docker's `down --volumes` never deletes a path's files, so these are kept, too.
+pub(super) const BOUND: &str = "dir--";
+
 /// The volume's directory for a path such as `./data`. Data is found by this name, so it is a stored format.
 pub(super) fn directory_name(written: &str) -> String {
     let path = written.strip_prefix("./").unwrap_or(written);
     let is_plain = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || it == '/';
     if (1..=48).contains(&path.len()) && path.chars().all(is_plain) {
-        return format!("dir--{}", label(path));
+        return format!("{BOUND}{}", label(path));
     }
-    format!("dir--{:.48}--{}", label(path), short_hash(path))
+    format!("{BOUND}{:.48}--{}", label(path), short_hash(path))
 }
 
 pub(super) fn resolve(
@@ -72,7 +75,9 @@ pub(super) fn resolve(
 
             let can_ship = is_filled || is_read_only && path.is_dir();
             if !can_ship && !is_stored {
-                if was_shipped(setting, &service.job, target) {
+                if path.is_symlink() && !path.exists() {
+                    top.error(&key, format_args!("{shown} is a link to something that is missing"));
+                } else if was_shipped(setting, &service.job, target) {
                     top.error(
                         &key,
                         format_args!("{shown} is missing or empty, and the service has had files from there"),

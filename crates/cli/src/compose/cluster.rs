@@ -1,6 +1,6 @@
 //! What a cluster has of a project, and its removal.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_model::proto::v1::command::Kind;
@@ -14,13 +14,17 @@ use cairn_sdk::client::Client;
 use serde_json::json;
 
 use super::application::Setting;
+use super::binds::BOUND;
 use super::defaults::Defaults;
 use super::load::{Project, job_name};
 use super::secrets::{Prefixes, Secrets};
 use super::volumes::{EXTERNAL, Held};
+use crate::admin::volume::backups;
 use crate::{Connection, Failure, Output, job, output};
 
 pub(super) const POLL: Duration = Duration::from_millis(200);
+/// How many polls a worker has to report a volume: half a minute.
+const REPORT_POLLS: u32 = 150;
 
 pub(super) struct Cluster {
     /// It is in the project's namespace.
@@ -122,6 +126,30 @@ impl Cluster {
         Ok(own.map(|volume| (namespace::split(&volume.job).1.into(), volume)).collect())
     }
 
+    /// Like [`Self::volumes`], once it is known which directories the project's have. The worker reports those of a
+    /// restored volume a moment after the restore, and until then the project would take its data for missing.
+    async fn reported_volumes(&self, project: &Project) -> Result<Vec<(String, Volume)>, Failure> {
+        let is_unknown = |(job, it): &&(String, Volume)| {
+            project.has_job(job) && it.is_made && it.manifest.is_none() && it.directories.is_empty()
+        };
+        let mut polls = 0;
+        loop {
+            let volumes = self.volumes().await?;
+            match volumes.iter().find(is_unknown) {
+                None => return Ok(volumes),
+                Some(_) if polls < REPORT_POLLS => polls += 1,
+                Some((_, volume)) => {
+                    return Err(Failure::Refused(format!(
+                        "worker {} has not reported what the volume of {} has; see: cairn volume list",
+                        volume.home,
+                        volume.owner()
+                    )));
+                }
+            }
+            self.client.pause(POLL).await;
+        }
+    }
+
     /// Refuses to guess which of two names a project has.
     pub(super) async fn check_name(&self, project: &Project) -> Result<(), Failure> {
         let Project { name, former_name, .. } = project;
@@ -148,7 +176,7 @@ impl Cluster {
             self.check_format("--defaults docker")?;
         }
         self.check_name(project).await?;
-        let volumes = self.volumes().await?;
+        let volumes = self.reported_volumes(project).await?;
         self.row.ignores_restart |=
             self.stored_row.is_none() && volumes.iter().any(|(_, it)| it.project == self.project);
         let mut setting = Setting {
@@ -162,7 +190,8 @@ impl Cluster {
             let is_own = volume.project == self.project || volume.project.is_empty() && project.has_job(&job);
             let held = Held::of(&volume, is_own);
             // The other places are those of global services, each of which has all directories.
-            let is_global = self.jobs.get(&job).and_then(|it| it.service.as_ref()).is_some_and(|it| it.on_all_workers);
+            let is_global = self.jobs.get(&job).and_then(|it| it.service.as_ref()).is_some_and(|it| it.on_all_workers)
+                || project.services().any(|(name, it)| self.job_of(name) == job && it["deploy"]["mode"] == "global");
             if volume.place == Some(0) || !held.imported.is_empty() && !is_global {
                 setting.stored.volumes.push(held);
             }
@@ -210,6 +239,59 @@ impl Cluster {
         Ok(())
     }
 
+    /// The volumes whose jobs have `backup.before = "update"`.
+    async fn backed_up_before_updates(&self) -> Result<Vec<Volume>, Failure> {
+        let asks = |job: &String| {
+            self.own().any(|(name, spec)| name == job && spec.backup.as_ref().is_some_and(|it| it.precedes_updates))
+        };
+        let all = self.volumes().await?.into_iter();
+        Ok(all.filter(|(job, volume)| volume.is_made && asks(job)).map(|(_, volume)| volume).collect())
+    }
+
+    /// The next `up` may be an upgrade, and has no job whose backup could precede it. A failure does not stop `down`.
+    async fn back_up(&self, volumes: Vec<Volume>) {
+        let workers = self.client.list_workers().await.unwrap_or_default();
+        for volume in volumes {
+            let owner = volume.owner();
+            if workers.iter().any(|it| it.id == volume.home && it.status() == v1::WorkerStatus::Offline) {
+                tell!("warning: no backup of {owner} precedes the next up, because its worker is offline");
+                continue;
+            }
+            tell!("backing {owner} up, because the next up may be an update");
+            if let Err(failure) = backups::store_quietly(&self.client, owner.clone()).await {
+                tell!("warning: no backup of {owner} precedes the next up: {failure}");
+            }
+        }
+    }
+
+    /// Why `down --volumes` spares a volume, once `jobs` are removed.
+    fn reason_to_keep(&self, held: &Held, owner: &str, jobs: &[String]) -> Option<String> {
+        let is_of_project = |spec: &JobSpec| options(spec).is_some_and(|options| !options.project.is_empty());
+        let mut others = self.jobs.iter().filter(|(name, spec)| !jobs.contains(name) && is_of_project(spec));
+        if let Some((user, _)) = others.find(|(_, spec)| owners_of_job(spec).contains(owner)) {
+            return Some(format!("the job {user} mounts it"));
+        }
+        let directories = BTreeSet::from_iter(held.directories().map(String::as_str));
+        directories.iter().any(|name| name.starts_with(BOUND)).then(|| {
+            format!(
+                "it has the only current files of a mounted directory; to delete it with {}: cairn volume delete {owner}",
+                Vec::from_iter(directories).join(", ")
+            )
+        })
+    }
+
+    /// Deletes the project's row if nothing needs it. With `forgets`, its defaults and images count for nothing.
+    async fn forget(&self, forgets: bool, has_data: bool) -> Result<(), Failure> {
+        let Some(stored) = &self.stored_row else { return Ok(()) };
+        if !forgets && (has_data || stored.has_docker_defaults || !stored.images.is_empty()) {
+            return Ok(());
+        }
+        // Volumes without a row would be taken for those of a project of 0.4.
+        let row = v1::Project { has_docker_defaults: false, images: Vec::new(), ..stored.clone() };
+        self.client.execute(Kind::PutProject(PutProject { project: Some(row), deletes: !has_data })).await?;
+        Ok(())
+    }
+
     /// `cairn compose down`.
     pub(super) async fn down(&self, deletes_volumes: bool, forgets: bool, output: Output) -> Result<(), Failure> {
         let secrets = Secrets::plan(&self.client, self.secrets_prefixes(), &[]).await?;
@@ -217,33 +299,32 @@ impl Cluster {
         // Databases go last, so that their clients can finish.
         let (clients, stores): (Vec<_>, Vec<_>) =
             jobs.iter().cloned().partition(|it| options(&self.jobs[it]).is_some_and(|it| it.volumes.is_empty()));
-        for some in [clients, stores].iter().filter(|some| !some.is_empty()) {
+        let backed_up = if deletes_volumes { Vec::new() } else { self.backed_up_before_updates().await? };
+        for some in [&clients, &stores].into_iter().filter(|some| !some.is_empty()) {
             tell!("stopping {}", some.join(", "));
-            self.remove(some).await?;
+            self.stop(some, backed_up.is_empty()).await?;
+        }
+        if !backed_up.is_empty() {
+            self.back_up(backed_up).await;
+            self.remove(&jobs).await?;
         }
         secrets.prune(&self.client, jobs.iter()).await?;
+        let mut own = self.volumes().await?;
+        own.retain(|(job, volume)| volume.project == self.project || jobs.contains(job));
         let mut volumes = Vec::new();
-        for (_, volume) in
-            self.volumes().await?.into_iter().filter(|(job, it)| it.project == self.project || jobs.contains(job))
-        {
-            if Held::of(&volume, true).imported.iter().any(|name| name.starts_with(EXTERNAL)) {
-                tell!("the external volume of {} is kept", volume.owner());
-                continue;
-            }
-            let uses_it = |(name, spec): &(&String, &JobSpec)| {
-                !jobs.contains(name) && owners_of_job(spec).contains(&volume.owner())
-            };
-            let is_external = |spec: &JobSpec| options(spec).is_some_and(|options| !options.project.is_empty());
-            if deletes_volumes
-                && let Some((user, _)) = self.jobs.iter().filter(uses_it).find(|(_, spec)| is_external(spec))
-            {
-                tell!("warning: the volume of {} is kept, because the job {user} mounts it", volume.owner());
-                continue;
-            }
-            if deletes_volumes {
+        for (_, volume) in &own {
+            let owner = volume.owner();
+            let held = Held::of(volume, true);
+            if held.imported.iter().any(|name| name.starts_with(EXTERNAL)) {
+                tell!("the external volume of {owner} is kept");
+            } else if !deletes_volumes {
+                volumes.push(owner);
+            } else if let Some(why) = self.reason_to_keep(&held, &owner, &jobs) {
+                tell!("warning: the volume of {owner} is kept, because {why}");
+            } else {
                 self.client.delete_volume(&volume.name, false).await?;
+                volumes.push(owner);
             }
-            volumes.push(volume.owner());
         }
         let all = if deletes_volumes { self.client.list_volumes().await?.volumes } else { Vec::new() };
         for old in all.iter().filter(|it| it.is_replaced && volumes.contains(&it.owner())) {
@@ -252,13 +333,8 @@ impl Cluster {
                 old.name
             );
         }
-        // Volumes without a row would be taken for those of a project of 0.4.
-        let is_needed =
-            self.row.has_docker_defaults || !self.row.images.is_empty() || !deletes_volumes && !volumes.is_empty();
-        if self.stored_row.is_some() && (forgets || !is_needed) {
-            let project = Some(v1::Project { name: self.row.name.clone(), ..Default::default() });
-            self.client.execute(Kind::PutProject(PutProject { project, deletes: true })).await?;
-        }
+        let has_data = own.len() > if deletes_volumes { volumes.len() } else { 0 };
+        self.forget(forgets, has_data).await?;
         let project = &self.project;
         let state =
             if jobs.is_empty() { format!("has no jobs in the namespace {}", self.namespace) } else { "is down".into() };

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::application::Setting;
 use super::fields::Fields;
+use super::images::Policy;
 use super::mounts::Mounted;
 use super::service::Service;
 
@@ -24,6 +25,16 @@ pub(crate) enum Defaults {
 pub(super) fn apply(services: &mut [Service], setting: &Setting, top: &Fields<'_>) {
     if !setting.has_docker_defaults {
         warn_of_names(services, top);
+    }
+    for service in services.iter_mut().filter(|_| setting.is_as_released()) {
+        if service.pull_policy.take_if(|policy| *policy != Policy::Always).is_some() {
+            top.warn(
+                &format!("services.{}.pull_policy", service.name),
+                format_args!(
+                    "ignored, as when this project was first brought up, so each up asks for the tag; {REMEDY}"
+                ),
+            );
+        }
     }
     for service in services.iter_mut().filter(|service| !service.runs_once) {
         apply_restart(service, setting, top);
@@ -91,7 +102,7 @@ fn apply_restart(service: &mut Service, setting: &Setting, top: &Fields<'_>) {
             }
         }
         _ if !is_lone(service) => warn("ignored; replicas are restarted after every exit"),
-        _ if setting.ignores_restart && !setting.has_docker_defaults => {
+        _ if setting.is_as_released() => {
             warn(&format!(
                 "ignored, as when this project was first brought up, so every exit is followed by a restart; {REMEDY}"
             ));

@@ -4,12 +4,13 @@
 //! such as `shop-web/1`, where that job's backups cover it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use cairn_drivers::source::build::Builder;
 use cairn_drivers::source::has_contents;
 use cairn_jobs::worker::WorkerName;
 use cairn_model::ids::NodeId;
+use cairn_model::rules::backup::job_of;
 use clap::Args;
 use serde_json::json;
 
@@ -23,6 +24,8 @@ use super::volumes::{self, EXTERNAL, Held, Stored};
 use crate::admin::volume::archive::{self, Input};
 use crate::{Connection, Failure, output};
 
+const DOCKER_VOLUMES: &str = "/var/lib/docker/volumes";
+
 /// Paths by the names of their directories in a volume.
 pub(super) type Directories = BTreeMap<String, PathBuf>;
 
@@ -33,7 +36,7 @@ pub(crate) struct Import {
     #[arg(value_name = "VOLUME[=DIR]")]
     volumes: Vec<String>,
     /// Where Docker keeps its volumes
-    #[arg(long, value_name = "DIR", default_value = "/var/lib/docker/volumes")]
+    #[arg(long, value_name = "DIR", default_value = DOCKER_VOLUMES)]
     docker_volumes: PathBuf,
     /// Name or id of the worker that gets them [default: that of the services' other volumes, or the only one]
     #[arg(long)]
@@ -110,9 +113,27 @@ impl Import {
         match wanted.values().find(|path| !path.is_dir()) {
             Some(path) => Err(format!("{} is no directory that you can read", path.display())),
             None if wanted.is_empty() => {
-                Err("nothing is imported; name a volume and its directory as VOLUME=DIR".into())
+                Err("nothing is imported; see the warnings above, or name a volume and its directory as VOLUME=DIR"
+                    .into())
             }
             None => Ok(wanted),
+        }
+    }
+}
+
+/// Warns of the volumes that would start empty, although Docker has data of them on this machine.
+pub(super) fn warn_of_forgotten(services: &[Service], stored: &Stored) {
+    for (directory, origin) in BTreeMap::from_iter(services.iter().flat_map(Service::origins)) {
+        if let Origin::Named { key, docker_name } = origin
+            && stored.holders(directory).next().is_none()
+            && let path = Path::new(DOCKER_VOLUMES).join(docker_name).join("_data")
+            && path.is_dir()
+            && has_contents(&path)
+        {
+            tell!(
+                "warning: the volume {key} starts empty, although Docker has data of it; to use that: cairn compose stop, \
+                 cairn compose import --replace {key}, cairn compose up"
+            );
         }
     }
 }
@@ -151,12 +172,18 @@ pub(super) fn plan(
             it.first_instance() == *assigned && gets_data && !setting.jobs.contains_key(&it.job)
         };
         let owner = if let Some(held) = stored.holders(name).next() {
-            let lost = BTreeSet::from_iter(held.directories().filter(|other| !wanted.contains_key(*other)));
+            let lost = held.directories().filter(|other| !wanted.contains_key(*other)).map(String::as_str);
+            let lost = Vec::from_iter(BTreeSet::from_iter(lost)).join(", ");
             if !held.is_own {
                 return Err(format!("{name} is in the volume of {assigned}, which is not of this project"));
+            } else if services.iter().all(|it| it.job != job_of(assigned)) {
+                // Only its job's name would tie the new volume to the project.
+                return Err(format!(
+                    "{name} is in the volume of {assigned}, which has no service here; first: cairn volume delete {assigned}"
+                ));
             } else if !lost.is_empty() {
                 return Err(format!(
-                    "the volume of {assigned} is replaced as a whole, and also has {lost:?}; import those too, or first: cairn \
+                    "the volume of {assigned} is replaced as a whole, and also has {lost}; import those too, or first: cairn \
                      volume delete {assigned}"
                 ));
             }

@@ -55,9 +55,35 @@ pub(super) struct Project {
     pub(super) variables: Variables,
     pub(super) profiles: Vec<String>,
     pub(super) document: Map<String, Value>,
+    /// What the files mean with the variables that 0.4 would have found, if those are others.
+    released: Option<Box<Reading>>,
+    /// An `env_file` cannot refer to the service's `environment`, as in 0.4.
+    pub(super) is_read_as_released: bool,
+}
+
+/// The files with one set of variables.
+struct Reading {
+    variables: Variables,
+    profiles: Vec<String>,
+    document: Map<String, Value>,
 }
 
 impl Project {
+    /// Goes back to the rules by which 0.4 found variables, so that an upgrade of Cairn changes no service. `names` are
+    /// the services that were [activated](Self::activate).
+    pub(super) fn read_as_released(&mut self, names: &[String]) -> Result<(), Fault> {
+        self.is_read_as_released = true;
+        let Some(released) = self.released.take() else { return Ok(()) };
+        if released.document != self.document {
+            tell!(
+                "warning: COMPOSE_ENV_FILES and the .env of this directory are ignored, as when this project was first \
+                 brought up; --defaults docker changes that"
+            );
+        }
+        Reading { variables: self.variables, profiles: self.profiles, document: self.document } = *released;
+        self.activate(names)
+    }
+
     /// All services of the file, whatever their profiles.
     pub(super) fn services(&self) -> impl Iterator<Item = (&String, &Value)> {
         self.document.get("services").and_then(Value::as_object).into_iter().flatten()
@@ -69,6 +95,18 @@ impl Project {
 
     pub(super) fn has_job(&self, job: &str) -> bool {
         self.services().any(|(name, _)| self.job_of(name) == job)
+    }
+
+    /// Overrides a service's count.
+    pub(super) fn scale(&mut self, name: &str, count: u32) -> Result<(), Fault> {
+        let Some(Value::Object(service)) = self.document.get_mut("services").and_then(|all| all.get_mut(name)) else {
+            return Err(Fault::new(format!("--scale: there is no service {name}")));
+        };
+        if let Some(Value::Object(deploy)) = service.get_mut("deploy") {
+            deploy.remove("replicas");
+        }
+        service.insert("scale".into(), count.into());
+        Ok(())
     }
 
     /// Activates the profiles of the services that a command names.
@@ -159,10 +197,17 @@ impl Source {
         let mut fewer = Variables::of_process();
         let former_name =
             add_env_files(&mut fewer, &self.env_files, &dir).and_then(|()| self.name(&documents, &dir, &fewer));
-        variables.values.insert(PROJECT_VARIABLE.into(), name.clone());
-        let merged = Loader::default().combine(files.iter().zip(documents).collect(), &dir, &variables)?;
-        let listed = variables.values.get("COMPOSE_PROFILES").filter(|_| self.profiles.is_empty());
-        let profiles = listed.map_or(self.profiles.clone(), |all| all.split(',').map(|it| it.trim().into()).collect());
+        let has_other_variables = former_name.is_ok() && fewer.values != variables.values;
+        let read = |mut variables: Variables| {
+            variables.values.insert(PROJECT_VARIABLE.into(), name.clone());
+            let merged = Loader::default().combine(files.iter().zip(documents.clone()).collect(), &dir, &variables)?;
+            let listed = variables.values.get("COMPOSE_PROFILES").filter(|_| self.profiles.is_empty());
+            let profiles =
+                listed.map_or(self.profiles.clone(), |all| all.split(',').map(|it| it.trim().into()).collect());
+            Ok::<_, Fault>(Reading { variables, profiles, document: merged.as_object().cloned().unwrap_or_default() })
+        };
+        let Reading { variables, profiles, document } = read(variables)?;
+        let released = if has_other_variables { read(fewer).ok().map(Box::new) } else { None };
         Ok(Project {
             name: label(&name),
             former_name: label(former_name.as_ref().unwrap_or(&name)),
@@ -172,7 +217,9 @@ impl Source {
             dir,
             variables,
             profiles,
-            document: merged.as_object().cloned().unwrap_or_default(),
+            document,
+            released,
+            is_read_as_released: false,
         })
     }
 

@@ -64,7 +64,7 @@ pub(crate) enum ComposeCommand {
     Down {
         #[command(flatten)]
         files: Files,
-        /// Delete its volumes too, except external ones
+        /// Delete its volumes too, except external ones and those with a mounted directory such as ./data
         #[arg(short, long)]
         volumes: bool,
         /// Forget its defaults, and what its tags meant
@@ -73,6 +73,8 @@ pub(crate) enum ComposeCommand {
         /// Accepted for Docker's sake: this is what the command always does
         #[arg(long)]
         remove_orphans: bool,
+        #[command(flatten)]
+        timeout: Timeout,
     },
     /// List the instances of services
     Ps(show::Ps),
@@ -118,9 +120,8 @@ pub(crate) struct Chosen {
     /// Names of services [default: all]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// Accepted for Docker's sake, with a warning: stop_grace_period counts
-    #[arg(short, long, value_name = "SECONDS")]
-    timeout: Option<u32>,
+    #[command(flatten)]
+    timeout: Timeout,
     /// Accepted for Docker's sake, as is --wait: this is what the command always does
     #[arg(long, alias = "wait", action = clap::ArgAction::Count)]
     no_deps: u8,
@@ -128,10 +129,23 @@ pub(crate) struct Chosen {
 
 impl Chosen {
     fn services(&self) -> &[String] {
+        self.timeout.warn();
+        &self.services
+    }
+}
+
+#[derive(Args)]
+pub(crate) struct Timeout {
+    /// Accepted for Docker's sake, with a warning: stop_grace_period counts
+    #[arg(short, long, value_name = "SECONDS")]
+    timeout: Option<u32>,
+}
+
+impl Timeout {
+    fn warn(&self) {
         if self.timeout.is_some() {
             tell!("warning: --timeout is ignored; each service has its stop_grace_period");
         }
-        &self.services
     }
 }
 
@@ -149,7 +163,8 @@ impl ComposeCommand {
         let output = connection.output;
         match self {
             Self::Up(up) => up.run(source, connection).await?,
-            Self::Down { files, volumes, forget, remove_orphans: _ } => {
+            Self::Down { files, volumes, forget, remove_orphans: _, timeout } => {
+                timeout.warn();
                 open(&source.with(files), connection).await?.0.down(*volumes, *forget, output).await?;
             }
             Self::Ps(ps) => {
@@ -163,6 +178,7 @@ impl ComposeCommand {
             }
             Self::Run(run) => {
                 one_off::refuse_long_user(&run.command)?;
+                one_off::refuse_port(source)?;
                 return run.run(source, connection).await;
             }
             Self::Stop(chosen) => {

@@ -30,6 +30,16 @@ pub(super) const INFIX: &str = "--run-";
 const IDLE: [&str; 2] = ["sleep", "86400"];
 const INTERRUPTED: i32 = 130;
 
+/// Refuses `run -p 8080:80`. Under Docker that publishes a port, and here it would start another project of that name.
+pub(super) fn refuse_port(source: &Source) -> Result<(), Failure> {
+    match &source.project_name {
+        Some(name) if name.contains([':', '/']) || name.bytes().all(|byte| byte.is_ascii_digit()) => {
+            Err(Failure::usage(format!("-p {name}: that names the project; run publishes no ports")))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Refuses `--user` after the verb. Under Docker that is the container's user, and here the command would run as another.
 pub(super) fn refuse_long_user(command: &Command) -> Result<(), Failure> {
     let mut words = Vec::from_iter(std::env::args_os().map(|word| word.to_string_lossy().into_owned()));
@@ -159,6 +169,9 @@ impl Run {
         let builder = self.builder.unwrap_or_else(Builder::find);
         let mut cluster = Cluster::read(connection, &project.name).await?;
         let mut setting = cluster.setting(&project, self.defaults).await?;
+        if setting.is_as_released() {
+            project.read_as_released(names)?;
+        }
         let is_new = !cluster.jobs.contains_key(&project.job_of(&names[0]));
         let all = super::services(&project, &mut setting, builder, is_new)?;
         let builder = (self.build || is_new).then_some(builder);
@@ -210,24 +223,23 @@ impl Run {
         service.pull_policy.get_or_insert(Policy::Missing);
         let others = ["run", "backup", "publish", "rule", "spread", "deployment", "timezone", "missed", "overlap"];
         service.extension.retain(|key, _| !OF_SERVICES.contains(&&**key) && !others.contains(&&**key));
-        let keys = &mut service.keys;
-        keys["retries"] = Value::Null;
-        keys["no_rerun"] = json!(true);
+        service.keys["retries"] = Value::Null;
+        service.keys["no_rerun"] = json!(true);
         if let Some(text) = &self.entrypoint {
             let words = shlex::split(text).ok_or_else(|| Failure::usage("--entrypoint: a quote is not closed"))?;
-            keys["image"]["entrypoint"] = if words.is_empty() { json!([""]) } else { json!(words) };
+            service.set_within("image", "entrypoint", if words.is_empty() { json!([""]) } else { json!(words) });
         }
         if self.entrypoint.is_some() || !self.command.program().is_empty() {
-            keys["command"] = json!(self.command.program());
+            service.set("command", json!(self.command.program()));
         }
         if let Some(user) = &self.command.container_user {
-            keys["image"]["user"] = json!(user);
+            service.set_within("image", "user", json!(user));
         }
         if let Some(dir) = &self.command.workdir {
-            keys["dir"] = json!(dir);
+            service.set("dir", json!(dir));
         }
         for (name, value) in self.command.variables() {
-            keys["env"][name] = json!(as_text(&value));
+            service.set_within("env", name, json!(as_text(&value)));
         }
         Ok(())
     }

@@ -71,15 +71,16 @@ impl Preparation<'_> {
         let removed = if self.removes_orphans { &orphans[..] } else { &[] };
         let specs = self.specify(services, &secrets, removed).await?;
 
+        // An interrupted copy must not leave the next up with other defaults.
+        self.cluster.remember(self.project).await?;
         for (owner, directories) in imports {
             let worker = match import::linked_home(directories, &self.all, &self.setting.stored) {
                 None => best_worker(client, owner, &specs).await?,
                 linked => linked,
             };
             let sent = import::send(&self.cluster, owner, directories, (worker, false), &mut self.setting.stored).await;
-            sent.inspect_err(|_| tell!("a directory that is only read needs :ro; another user can copy one with: cairn compose import ./DIR"))?;
+            sent.inspect_err(|_| tell!("a copy needs the role root, and sudo -E for files that you cannot read; a directory that the service only reads needs :ro instead"))?;
         }
-        self.cluster.remember(self.project).await?;
         secrets.store(client).await?;
         self.cluster.remove(removed).await?;
         for (owner, at) in early {
@@ -158,7 +159,8 @@ impl Preparation<'_> {
                     continue;
                 }
                 let job = job_of(owner);
-                if self.cluster.jobs.get(job).is_some_and(|it| it.service.is_some()) {
+                // The creation replaces that job, and only its own deploy would bring it back.
+                if self.cluster.jobs.get(job).is_some_and(|it| it.service.is_some() || own.is_none()) {
                     return Err(Failure::Refused(format!(
                         "service {}: its new volume must be created while {job} does not run; first: cairn job stop --remove {job}",
                         service.name

@@ -162,6 +162,20 @@ impl Service {
     pub(super) fn has_host_path(&self) -> bool {
         self.mounts.values().any(|mounted| matches!(mounted, Mounted::Host { .. }))
     }
+
+    /// Sets a key of the job's file, whatever `x-cairn` says.
+    pub(super) fn set(&mut self, key: &str, value: Value) {
+        self.extension.remove(key);
+        self.keys[key] = value;
+    }
+
+    /// Sets a key in a table of the job's file, whatever `x-cairn` says.
+    pub(super) fn set_within(&mut self, table: &str, key: &str, value: Value) {
+        if let Some(Value::Object(extension)) = self.extension.get_mut(table) {
+            extension.remove(key);
+        }
+        self.keys[table][key] = value;
+    }
 }
 
 /// Takes a list of words, or a text that is split as a shell would.
@@ -201,8 +215,8 @@ fn take_variables(mut fields: Fields<'_>, project: &Project) -> Vec<(String, Opt
 fn take_environment(service: &mut Fields<'_>, project: &Project) -> Value {
     let written = take_variables(service.table("environment"), project);
     // An environment file can refer to these.
-    let mut found =
-        BTreeMap::from_iter(written.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))));
+    let known = written.iter().filter(|_| !project.is_read_as_released);
+    let mut found = BTreeMap::from_iter(known.filter_map(|(name, value)| Some((name.clone(), value.clone()?))));
     for mut file in service.entries("env_file", |path| json!({ "path": path })) {
         let path = project.dir.join(file.text("path").unwrap_or_default());
         let is_raw = file.parsed("format", "raw", |it| (it == "raw").then_some(())).is_some();

@@ -30,8 +30,11 @@ fn convert_in(mut setting: Setting, files: &[(&str, &str)]) -> Converted {
     cairn_sys::text::make_dir(&dir.path().join("sub")).unwrap();
     files.iter().for_each(|(name, text)| cairn_sys::text::write_new(&dir.path().join(name), text, false).unwrap());
     let paths = files.iter().filter(|it| it.0.ends_with(".yaml")).map(|(name, _)| dir.path().join(name)).collect();
-    let project =
+    let mut project =
         Source { files: Files { paths }, project_name: Some("My_Shop".into()), ..Source::default() }.load().unwrap();
+    if setting.is_as_released() {
+        project.read_as_released(&[]).unwrap();
+    }
     let notes = Notes::default();
     let mut services = application::read(&project, &mut setting, BUILDERS[0], &notes);
     assign(&mut services, &setting.stored).unwrap();
@@ -287,4 +290,55 @@ fn labels_become_routes_only_if_those_expose_no_more() {
     ] {
         assert_eq!(routes(rule, more), [""; 0], "{rule} {more}");
     }
+}
+
+#[test]
+fn a_released_project_keeps_its_variables_and_ignores_pull_policy() {
+    let file = "services: { web: { image: a, pull_policy: never, environment: { MODE: prod }, env_file: more } }";
+    let files = [("a.yaml", file), ("more", "DIR=${MODE:-dev}")];
+    let new = convert(&files);
+    assert_eq!(new.keys("web", "/env/DIR"), json!(["prod"]));
+    assert!(new.services[0].pull_policy.is_some());
+    let released = convert_in(Setting { ignores_restart: true, ..Setting::default() }, &files);
+    assert_eq!(released.keys("web", "/env/DIR"), json!(["dev"]));
+    assert!(released.services[0].pull_policy.is_none());
+}
+
+#[test]
+fn a_file_may_use_one_anchor_in_many_services() {
+    let variables = String::from_iter((0..200).map(|number| format!("V{number}: x, ")));
+    let services = String::from_iter((0..100).map(|number| format!("  s{number}: {{ <<: *all }}\n")));
+    let file = format!("x-all: &all {{ image: a, environment: {{ {variables} }} }}\nservices:\n{services}");
+    assert_eq!(convert(&[("a.yaml", &file)]).keys("s99", "/env/V199"), json!(["x"]));
+}
+
+#[test]
+fn the_differences_from_docker_are_warned_of_only_without_its_defaults() {
+    let file = "
+services:
+  seed: { image: a, command: fill }
+  a: { image: a, volumes: ['./sub:/s'], healthcheck: { test: ping b } }
+  b: { image: a, healthcheck: { test: ping a } }
+";
+    let warned = |setting| {
+        let warnings = convert_in(setting, &[("a.yaml", file), ("sub/photo", "")]).notes.warnings.take();
+        let mut keys =
+            Vec::from_iter(warnings.into_iter().filter(|it| it.0.contains("--defaults docker")).flat_map(|it| it.1));
+        keys.sort();
+        keys
+    };
+    assert_eq!(warned(Setting::default()), ["./sub of a", "services.a", "services.b", "services.seed.restart"]);
+    assert_eq!(warned(docker()), [""; 0]);
+}
+
+#[test]
+fn an_import_does_not_replace_the_volume_of_a_renamed_service() {
+    let mut services =
+        convert(&[("a.yaml", "services: { new: { image: a, volumes: ['x:/x'] } }\nvolumes: { x: }")]).services;
+    let mut plan = |owner: &str| {
+        let stored = Stored { volumes: vec![held(owner, "x")], ..Stored::default() };
+        import::plan([("x".into(), "/dir".into())].into(), &mut services, &mut Setting { stored, ..docker() })
+    };
+    assert!(plan("new").unwrap().contains_key("my-shop-new/0"));
+    assert!(plan("old").unwrap_err().contains("cairn volume delete my-shop-old/0"));
 }

@@ -19,7 +19,7 @@ use super::images::Policy;
 use super::load::{Files, Source};
 use super::prepare::Preparation;
 use super::service::Service;
-use super::volumes;
+use super::{import, volumes};
 use crate::admin::volume::backups;
 use crate::{Connection, Failure, Output, job, output};
 
@@ -51,9 +51,19 @@ pub(crate) struct Up {
     /// Remove the project's jobs that have no service in the file; their volumes stay
     #[arg(long)]
     remove_orphans: bool,
+    /// Run this many instances of a service, whatever the file says; repeatable
+    #[arg(long, value_name = "SERVICE=COUNT", value_parser = scale)]
+    scale: Vec<(String, u32)>,
+    #[command(flatten)]
+    timeout: super::Timeout,
     /// Accepted for Docker's sake: this is what the command always does
     #[arg(short, long, aliases = ["build", "wait", "quiet-pull"], action = clap::ArgAction::Count)]
     detach: u8,
+}
+
+fn scale(text: &str) -> Result<(String, u32), String> {
+    let parsed = text.split_once('=').and_then(|(name, count)| Some((name.into(), count.parse().ok()?)));
+    parsed.ok_or_else(|| "write a service and a number, as in web=3".into())
 }
 
 impl Up {
@@ -63,6 +73,11 @@ impl Up {
         let builder = self.builder.unwrap_or_else(Builder::find);
         let mut cluster = Cluster::read(connection, &project.name).await?;
         let mut setting = cluster.setting(&project, self.defaults).await?;
+        if setting.is_as_released() {
+            project.read_as_released(&self.services)?;
+        }
+        self.scale.iter().try_for_each(|(name, count)| project.scale(name, *count))?;
+        self.timeout.warn();
         let all = super::services(&project, &mut setting, builder, true)?;
         let mut preparation = Preparation {
             project: &project,
@@ -118,8 +133,13 @@ async fn back_up_what_updates_use(
         BTreeSet::from_iter(used.iter().flat_map(|service| service.owners.values()).map(|owner| job_of(owner)));
     jobs.retain(|job| {
         let policy = cluster.jobs.get(*job).and_then(|spec| spec.backup.as_ref());
-        // The cluster backs up those that are updated themselves.
-        policy.is_some_and(|policy| policy.precedes_updates) && updated.iter().all(|name| cluster.job_of(name) != *job)
+        // The cluster backs up those that are updated themselves, but holds back no other service for that.
+        let is_updated = updated.iter().any(|name| cluster.job_of(name) == *job);
+        let writes_early = |other: &Service| {
+            let mounts_it = other.job != *job && other.owners.values().any(|owner| job_of(owner) == *job);
+            mounts_it && (other.runs_once || updated.contains(&other.name))
+        };
+        policy.is_some_and(|policy| policy.precedes_updates) && (!is_updated || services.iter().any(writes_early))
     });
     for service in services
         .iter()
@@ -136,7 +156,7 @@ async fn back_up_what_updates_use(
         tell!("backing {} up before the update of {}", held.owner, updated.join(", "));
         let stored = backups::store_quietly(&cluster.client, cluster.client.qualified(&held.owner)).await;
         stored.map_err(|failure| {
-            failure.about(format_args!("no service is updated, because {} has no backup", held.owner))
+            failure.about(format_args!("no service is updated or started, because {} has no backup", held.owner))
         })?;
     }
     Ok(())
@@ -149,6 +169,7 @@ fn warn(preparation: &Preparation<'_>, services: &[Service]) {
     if !orphans.is_empty() && !removes_orphans {
         tell!("warning: the file has no service for {}; to remove such jobs, add --remove-orphans", orphans.join(", "));
     }
+    import::warn_of_forgotten(services, &setting.stored);
     volumes::warn_of_unused(&project.name, all, &setting.stored);
     for service in services {
         for owner in service.backed_up_by.iter().filter(|owner| services.iter().all(|it| it.name != **owner)) {

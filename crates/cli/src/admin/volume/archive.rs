@@ -207,6 +207,9 @@ fn open_archive(path: &Path, job: &str, reply: &GetJobReply) -> Result<Reader, S
     Ok(archive)
 }
 
+/// As a volume's last user, this owns no file. The first instance then takes no directory over.
+const NO_USER: &str = "4294967295:4294967295";
+
 /// Gives an instance that does not run a volume with some directories. Returns its worker. The volume that it
 /// `replaces` is deleted only once the new one is whole.
 pub(crate) async fn import(
@@ -252,6 +255,9 @@ pub(crate) async fn import(
             Contents::Archive(archive)
         }
         Input::Directories(paths) => {
+            if paths.values().any(|path| cairn_drivers::source::has_contents(path)) {
+                manifest.owner = NO_USER.into();
+            }
             Contents::Directories(Directories::open(paths.clone()).map_err(|error| refuse(error.to_string()))?)
         }
     };
