@@ -85,6 +85,8 @@ pub const ROUTES: u32 = 9;
 pub const PROJECTS: u32 = 9;
 /// The first format in which a volume moves with the services that share it.
 pub const SHARED_MOVES: u32 = 9;
+/// The first format in which a repair withdraws the address of an instance whose row is lost.
+pub const LOST_ADDRESSES: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

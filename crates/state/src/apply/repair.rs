@@ -3,11 +3,12 @@
 use cairn_model::error::{Fault, Reject};
 use cairn_model::proto::v1::{Repair, RepairReply};
 use cairn_model::rules::damage::Subject;
+use cairn_model::rules::format;
 
 use crate::apply::damage::record;
 use crate::apply::found::Found;
 use crate::apply::workflow::damaged;
-use crate::apply::{self, Apply, task};
+use crate::apply::{self, Apply, service, task};
 use crate::check::{Check, tasks};
 use crate::rows::damage::{find, marked};
 use crate::schema::DAMAGE;
@@ -38,6 +39,9 @@ fn correct(apply: &mut Apply<'_>) -> Result<u64, Fault> {
             }
             apply.changes.extend(tasks::change_of(table, &key)?);
         }
+    }
+    if apply.has(format::LOST_ADDRESSES) {
+        corrected += service::withdraw_lost(apply)?;
     }
     Ok(corrected)
 }

@@ -149,6 +149,30 @@ pub(crate) fn forget_all(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> 
     Ok(())
 }
 
+/// Withdraws the addresses of places whose instances' rows are lost, and returns their number.
+pub(crate) fn withdraw_lost(apply: &mut Apply<'_>) -> Result<u64, Fault> {
+    let mut published = Vec::new();
+    INSTANCES.all().for_each(&apply.rows, |row| {
+        if let InstanceKey { job, place, task: None } = row.key()? {
+            published.push((job.to_owned(), place as u32));
+        }
+        Ok(())
+    })?;
+    let mut withdrawn = 0;
+    for (name, place) in published {
+        let listed = Listed::of_place(&apply.rows, &name, place)?;
+        if listed.tasks_besides(&apply.rows, None)?.iter().all(rows::task::is_ended)
+            && let Some(mut job) = rows::job::find(&apply.rows, &name)?
+        {
+            let spec = rows::job::spec(&apply.rows, &job)?;
+            sync(apply, &mut job, &spec, place, &listed, None)?;
+            save::job(apply, &job)?;
+            withdrawn += 1;
+        }
+    }
+    Ok(withdrawn)
+}
+
 /// Republishes a job's places after its specification has changed.
 pub(crate) fn on_put(apply: &mut Apply<'_>, job: &mut Job, before: &JobSpec, spec: &JobSpec) -> Result<(), Fault> {
     let there = instances(&apply.rows, &job.name)?;
