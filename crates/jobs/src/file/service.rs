@@ -46,7 +46,7 @@ pub(super) struct HealthFile {
     /// Port for `http` or `banner`. Default: the only one.
     #[schemars(with = "Either<String, u16>")]
     port: Option<String>,
-    /// Time between checks, from "100ms". Until the instance is first healthy it is half that, and at most 2 s.
+    /// Time between checks, from "100ms". Until the instance is first healthy it grows from 250 ms to half that, and to at most 2 s.
     /// Default: "2s".
     interval: Option<Amount>,
     /// Time limit of one check. Default: "5s".

@@ -11,6 +11,10 @@ pub const PERIOD: Duration = Duration::from_secs(2);
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time between probes while an attempt starts.
 const START_INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// The shortest. The time grows with the attempt's age, so a slow start costs few probes.
+const START_INTERVAL_MIN: Duration = Duration::from_millis(250);
+/// That time is the attempt's age divided by this.
+const START_AGE_DIVISOR: u32 = 8;
 /// Consecutive successes that make an attempt healthy.
 const GOOD: u32 = 2;
 /// Consecutive failures that make it unhealthy, by default.
@@ -43,8 +47,9 @@ impl Status {
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
     interval: Duration,
-    /// Until the attempt is healthy for the first time.
-    at_start: Duration,
+    /// The shortest and the longest interval until the attempt is healthy for the first time.
+    start_min: Duration,
+    start_max: Duration,
     retries: u32,
 }
 
@@ -53,7 +58,9 @@ impl Timing {
     /// does not only lets time pass.
     pub fn new(interval_ms: u64, asks: bool) -> Self {
         let interval = if interval_ms == 0 { PERIOD } else { Duration::from_millis(interval_ms) };
-        Self { interval, at_start: if asks { (interval / 2).min(START_INTERVAL_MAX) } else { interval }, retries: 0 }
+        let start_max = if asks { (interval / 2).min(START_INTERVAL_MAX) } else { interval };
+        let start_min = if asks { start_max.min(START_INTERVAL_MIN) } else { interval };
+        Self { interval, start_min, start_max, retries: 0 }
     }
 
     /// Sets how many failures in a row make an attempt unhealthy; 0 for the default.
@@ -66,6 +73,7 @@ impl Timing {
 /// The probes of one attempt, one at a time.
 pub(super) struct Schedule {
     timing: Timing,
+    began: Monotonic,
     /// `None` while a probe is in flight.
     next: Option<Monotonic>,
     verdict: Verdict,
@@ -76,7 +84,8 @@ impl Schedule {
     pub(super) fn new(timing: Timing, now: Monotonic) -> Self {
         Self {
             timing,
-            next: Some(now + timing.at_start),
+            began: now,
+            next: Some(now + timing.start_min),
             verdict: Verdict { retries: Some(timing.retries).filter(|it| *it > 0), ..Verdict::default() },
             has_been_healthy: false,
         }
@@ -95,7 +104,9 @@ impl Schedule {
     pub(super) fn record(&mut self, now: Monotonic, result: Result<(), String>) -> Status {
         let is_healthy = self.verdict.note(now, result.is_ok());
         self.has_been_healthy |= is_healthy;
-        self.next = Some(now + if self.has_been_healthy { self.timing.interval } else { self.timing.at_start });
+        let Timing { interval, start_min, start_max, .. } = self.timing;
+        let at_start = (now.since(self.began) / START_AGE_DIVISOR).clamp(start_min, start_max);
+        self.next = Some(now + if self.has_been_healthy { interval } else { at_start });
         Status { is_healthy, error: result.err().unwrap_or_default() }
     }
 }
