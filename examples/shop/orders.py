@@ -4,6 +4,7 @@ Run as a script, it migrates the database.
 """
 
 import os
+from datetime import timedelta
 from pathlib import Path
 
 import pg8000.native  # type: ignore[import-untyped]
@@ -18,9 +19,14 @@ SCHEMA = """CREATE TABLE IF NOT EXISTS orders (
 # A step may run again after a crash.
 INSERT = """INSERT INTO orders VALUES (:invoice, :cart, :items)
     ON CONFLICT DO NOTHING"""
+# A customer waits, so an order must go on soon after the database is back.
+# These attempts last an hour, as the default ones do.
+RETRIES = restate.InvocationRetryPolicy(
+    max_interval=timedelta(seconds=2), max_attempts=1800
+)
 
 invoices = restate.VirtualObject("Invoices")
-order = restate.Workflow("Order")
+order = restate.Workflow("Order", invocation_retry_policy=RETRIES)
 
 
 def sql(statement: str, **values: object) -> None:

@@ -11,6 +11,7 @@ from lab import LAB, REPOSITORY, WORKERS, say, sections, sh, until
 
 CUSTOMERS = 3
 THINKING_SECONDS = 1
+AVOIDED_SECONDS = 30
 README = sections("examples/shop/README.md")
 
 
@@ -36,6 +37,7 @@ class Customers:
         self.ledger = {"cart-1": (1, ["tea"])}
         self.failures = []
         self.waits = []
+        self.failed_at = {}
         self.carts = itertools.count(2)
         self.arrive()
 
@@ -63,9 +65,14 @@ class Customers:
             self.ledger[cart] = (int(self._request("POST", f"/{cart}")), items)
             self.waits.append(time.monotonic() - began)
 
+    def _choose_worker(self):
+        """Like a load balancer, this passes over a proxy that has just given no answer."""
+        living = [it for it in WORKERS if it not in self.failed_at or time.monotonic() > self.failed_at[it] + AVOIDED_SECONDS]
+        return random.choice(living or WORKERS)
+
     def _request(self, method, path):
         while True:
-            connection = http.client.HTTPConnection(random.choice(WORKERS), 8080, timeout=5)
+            connection = http.client.HTTPConnection(self._choose_worker(), 8080, timeout=5)
             try:
                 connection.request(method, path)
                 response = connection.getresponse()
@@ -75,6 +82,7 @@ class Customers:
                 failure = f"{response.status} {text.strip()[:200] if response.status != 502 else ''}"
             except (OSError, http.client.HTTPException) as error:
                 failure = repr(error)
+                self.failed_at[connection.host] = time.monotonic()
             finally:
                 connection.close()
             self.failures.append(f"{method} {connection.host}{path}: {failure}")
