@@ -433,7 +433,11 @@ impl Model {
             Event::Message(message) => self.deliver(place, *message),
             Event::Done(_, _, done) => self.on_done(place, done)?,
             Event::Tick(..) => self.tick(place),
-            Event::Unreachable(_, _, other) => self.with(place, |member| member.core.on_unreachable(other)),
+            Event::Unreachable(_, _, other) => self.with(place, |member| {
+                member.core.on_unreachable(other);
+                // A firewall that rejects packets makes a living member look dead, which must cost no safety.
+                member.core.on_refused(other);
+            }),
             Event::Client(..) | Event::Act(_) => unreachable!("they have happened"),
         }
         self.go_on(place)

@@ -44,6 +44,7 @@ pub const MARKS: &[&str] = &[
     "a database whose making was cut short was made anew",
     "a disk rotted under a running node",
     "a download was retried",
+    "a follower campaigned early, because its leader refused a connection",
     "a format was begun",
     "a frame crossed a tunnel",
     "a group of tasks was assigned",

@@ -16,10 +16,11 @@
 //!    flight to a member.
 //! 8. Election timeouts come from our own stream, as a function of member, term and attempt, set after every call.
 //! 9. Leader stickiness: a member that has heard from a leader, or may have before it restarted, supports no other
-//!    candidate for an election timeout, except in a leadership transfer. The leader lease (`raft/reads`) depends on
-//!    this.
+//!    candidate for an election timeout, except in a leadership transfer. If the leader's port refuses connections, that
+//!    is the shortest timeout that may be configured. The leader lease (`raft/reads`) depends on this.
 
 mod compaction;
+mod early_election;
 mod healing;
 mod snapshots;
 
@@ -152,6 +153,7 @@ pub struct Core {
     changes: BTreeSet<Index>,
     /// Ticks until this member may support a candidate other than its leader (duty 9).
     loyal: usize,
+    early: early_election::EarlyElection,
     /// Vote requests that arrived while `loyal` was positive, by candidate.
     postponed: BTreeMap<u64, Message>,
     /// The last term in which this member started a leadership transfer.
@@ -253,6 +255,7 @@ impl Core {
             leaving: Index(0),
             changes,
             loyal,
+            early: Default::default(),
             postponed: BTreeMap::new(),
             handed_over: None,
             ticks: 0,
@@ -286,6 +289,7 @@ impl Core {
         } else if self.raw.tick() && !leads {
             self.attempts += 1;
         }
+        self.maybe_elect_early();
         self.answer_postponed();
         self.after_call();
         self.announce_again();
@@ -344,6 +348,7 @@ impl Core {
         }
         if is_of_leader(kind) && (self.raw.raft.leader_id, self.raw.raft.term) == (from, term) {
             self.loyal = self.config.election_ticks;
+            self.early.on_leader_heard(self.ticks);
             self.postponed.clear();
         }
         if self.leads() && term == self.raw.raft.term && self.raw.raft.prs().get(from).is_some() {
@@ -441,6 +446,17 @@ impl Core {
     /// The commit index.
     pub fn committed(&self) -> Index {
         Index(self.raw.raft.raft_log.committed)
+    }
+
+    /// The term of the last committed entry. It rises when a new leader can first answer reads.
+    pub(crate) fn committed_term(&self) -> Term {
+        let log = &self.raw.raft.raft_log;
+        Term(log.term(log.committed).unwrap_or_default())
+    }
+
+    /// The last index that is durable on this member.
+    pub(crate) fn persisted(&self) -> Index {
+        Index(self.raw.raft.raft_log.persisted)
     }
 
     /// Appends a batch of commands.

@@ -1,7 +1,7 @@
 //! The handle through which any task reaches the Raft manager: proposals, read barriers and status.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
@@ -120,6 +120,8 @@ pub(crate) struct Shared {
     leader_changed: Notify,
     removal: Notify,
     removed: AtomicBool,
+    /// The last durable index at the latest tick.
+    pub(crate) persisted: AtomicU64,
     /// A cluster time with its local monotonic time: of the latest applied stamp or, on the leader, of its last
     /// progress.
     time: Mutex<(ClusterTime, Monotonic)>,
@@ -175,6 +177,7 @@ impl Shared {
             changed: Notify::new(),
             leader_changed: Notify::new(),
             removal: Notify::new(),
+            persisted: AtomicU64::default(),
             removed: AtomicBool::default(),
             time: Mutex::new((time, now)),
             anchor: Mutex::default(),
@@ -555,6 +558,27 @@ impl RaftHandle {
             }
             changed.await;
         }
+    }
+
+    /// Waits until `leader`, which may be this member, has been replaced and has had time to answer what it was sent. After
+    /// an election it has been silent for about that long already. After a transfer it is still applying its last entries.
+    #[doc(hidden)]
+    pub async fn deposed(&self, leader: NodeId) {
+        self.other_leader(leader).await;
+        let heard = self.heard_at(leader).unwrap_or_else(|| self.clock.now());
+        self.clock.sleep_until(heard + limits::HAND_OVER_PATIENCE).await;
+    }
+
+    /// The last index that was durable on this member at the latest tick.
+    #[doc(hidden)]
+    pub fn persisted(&self) -> Index {
+        Index(self.shared.persisted.load(Ordering::Relaxed))
+    }
+
+    /// When a peer's last frame arrived.
+    #[doc(hidden)]
+    pub fn heard_at(&self, peer: NodeId) -> Option<Monotonic> {
+        Some(self.heard_mut().get(&peer)?.wall?.1)
     }
 
     /// Transfers leadership if this member has it, checkpoints the state and stops the manager.

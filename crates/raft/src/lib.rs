@@ -37,6 +37,7 @@ pub mod manager;
 pub mod owner;
 pub mod reads;
 pub mod snapshot;
+mod stalls;
 mod succession;
 pub mod tail;
 pub mod transport;

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use cairn_metrics::Metrics;
@@ -31,13 +32,11 @@ use crate::log::{Identity, Log};
 use crate::owner::{ApplyJob, ApplyOwner, Done, LogJob, LogOwner, Now};
 use crate::reads::{Reads, lease_span};
 use crate::snapshot::{Served, SnapshotJob, SnapshotOwner, Snapshots};
+use crate::stalls::{Progress, Stall, Stalls};
 use crate::succession::Succession;
 use crate::tail::Retention;
 use crate::transport::{News, Transport};
 use crate::{codec, snapshot};
-
-/// Election timeouts for which a leader's log or state machine may stall before it transfers leadership.
-const OWNERS_PATIENCE: u32 = 3;
 
 /// The name of the manager's task.
 pub const TASK: &str = "raft manager";
@@ -193,8 +192,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
         metrics,
         proposals: Vec::new(),
         proposals_bytes: 0,
-        applied_at: io.clock.now(),
-        logged_at: io.clock.now(),
+        stalls: Stalls::new(election_ticks, io.clock.now()),
         waiters: BTreeMap::new(),
         anchor: None,
         succession: Succession::default(),
@@ -262,10 +260,7 @@ struct Manager {
     /// Proposals accepted but not yet appended, and their total bytes.
     proposals: Vec<Proposal>,
     proposals_bytes: u64,
-    /// When the apply thread last reported progress or was idle.
-    applied_at: Monotonic,
-    /// When the log thread last reported progress or was idle.
-    logged_at: Monotonic,
+    stalls: Stalls,
     /// Callers that wait for entries which this member appended, by index.
     waiters: BTreeMap<Index, (Term, Waiter)>,
     /// Set when the leader applies the first entry of its term.
@@ -371,9 +366,9 @@ impl Manager {
     ) -> Result<(), Fault> {
         for done in done.drain(..) {
             if done.is_of_state() {
-                self.applied_at = self.io.clock.now();
+                self.stalls.applied_at = self.io.clock.now();
             } else if done.is_of_log() {
-                self.logged_at = self.io.clock.now();
+                self.stalls.logged_at = self.io.clock.now();
             }
             self.on_done(done)?;
         }
@@ -395,7 +390,12 @@ impl Manager {
 
     fn on_news(&mut self, news: News) {
         match news {
-            News::Unreachable(member) => self.core.on_unreachable(member),
+            News::Unreachable(member) => {
+                self.core.on_unreachable(member);
+                if self.transport.is_refused(member) {
+                    self.core.on_refused(member);
+                }
+            }
             News::Removed => self.shared.note_removed(),
         }
     }
@@ -466,6 +466,7 @@ impl Manager {
                 self.reads.on_applied(self.core.applied());
                 self.core.maybe_leave_joint();
                 if let Some(last) = entries.last() {
+                    self.end_superseded(last.term);
                     self.note_leadership(last.term);
                 }
                 if more {
@@ -618,6 +619,19 @@ impl Manager {
         }
     }
 
+    /// Fails the proposals of terms before that of an applied entry. Terms never fall along the log, so none can commit.
+    /// The new leader's log may be shorter than this member's was, and might not reach their indexes for a long time.
+    fn end_superseded(&mut self, applied: Term) {
+        for (_, (_, waiter)) in self.waiters.extract_if(.., |_, (term, _)| *term < applied) {
+            match waiter {
+                Waiter::Commands(replies) => {
+                    replies.into_iter().for_each(|(reply, _)| drop(reply.send(Err(ProposeError::Superseded))));
+                }
+                Waiter::Change(reply) => drop(reply.send(Err(ProposeError::Superseded))),
+            }
+        }
+    }
+
     fn on_request(&mut self, request: Request) {
         match request {
             Request::Propose(Proposal { reply, .. })
@@ -726,20 +740,22 @@ impl Manager {
 
     /// Transfers leadership if the log or the state machine stalls, because such a leader answers no requests.
     fn maybe_give_up_leading(&mut self, now: Monotonic) {
-        if self.applying == 0 {
-            self.applied_at = now;
+        self.shared.persisted.store(self.core.persisted().0, Ordering::Relaxed);
+        if !self.core.leads() {
+            return self.stalls.restart(now);
         }
-        if self.writing == 0 {
-            self.logged_at = now;
-        }
-        let patience = limits::TICK * self.core.election_ticks() as u32 * OWNERS_PATIENCE;
-        let (log, state) = (now.since(self.logged_at) > patience, now.since(self.applied_at) > patience);
-        if self.core.leads() && (log || state) && self.hand_over(None, "its disk stalls").is_some() {
-            sometimes!(log, "a leader whose log did not get on asked another to lead");
-            sometimes!(state, "a leader whose state did not get on asked another to lead");
-            let what = if log { "log" } else { "state" };
-            tracing::warn!("this member leads, and its {what} does not get on; another is asked to lead");
-            (self.logged_at, self.applied_at) = (now, now);
+        let progress = Progress {
+            committed: self.core.committed(),
+            persisted: self.core.persisted(),
+            is_writing: self.writing > 0,
+            is_applying: self.applying > 0,
+        };
+        let Some(stall) = self.stalls.tick(&progress, now) else { return };
+        if self.hand_over(None, "its disk stalls").is_some() {
+            sometimes!(stall == Stall::Log, "a leader whose log did not get on asked another to lead");
+            sometimes!(stall == Stall::State, "a leader whose state did not get on asked another to lead");
+            let what = if stall == Stall::Log { "log" } else { "state" };
+            tracing::warn!("this member leads, and its {what} is too slow; another is asked to lead");
         }
     }
 

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_model::ids::{Incarnation, Index, NodeId};
+use cairn_model::ids::{Incarnation, Index, NodeId, Term};
 use cairn_model::limits::{CLOCK_DRIFT_PPM_MAX, ELECTION_TIMEOUT_MIN, READS_PENDING_MAX, TICK};
 use cairn_model::time::Monotonic;
 use raft::eraftpb::{Message, MessageType};
@@ -56,6 +56,8 @@ pub struct Reads {
     /// Confirmed, and waiting for the state to apply the index.
     confirmed: BTreeMap<Index, Vec<Reader>>,
     counter: u64,
+    /// The term of the last committed entry when the rounds in flight began.
+    term: Term,
     /// The timeout after which a round is retried. It backs off, or no round would complete on a high-latency network.
     patience: Duration,
     /// The lease's duration from the start of a round; `None` if lease reads are disabled.
@@ -83,6 +85,7 @@ impl Reads {
             rounds: BTreeMap::new(),
             confirmed: BTreeMap::new(),
             counter: 0,
+            term: Term(0),
             patience: PATIENCE_MIN,
             span,
             lease: None,
@@ -101,6 +104,10 @@ impl Reads {
 
     /// Confirms the queued reads under the lease, or starts a read-index round for them.
     pub fn answer(&mut self, core: &mut Core, now: Monotonic) {
+        if self.waiting.is_empty() && self.rounds.is_empty() {
+            return;
+        }
+        self.follow_term(core.committed_term());
         if self.waiting.is_empty() {
             return;
         }
@@ -144,6 +151,14 @@ impl Reads {
             && (NodeId(node), Incarnation(incarnation)) == self.life
         {
             self.on_answer(number, index, core.reign(), now);
+        }
+    }
+
+    /// Requeues the reads in flight once a new leader can answer. They went to the old leader, or were dropped.
+    fn follow_term(&mut self, term: Term) {
+        if std::mem::replace(&mut self.term, term) != term {
+            self.waiting.extend(std::mem::take(&mut self.rounds).into_values().flat_map(|round| round.readers));
+            self.patience = PATIENCE_MIN;
         }
     }
 

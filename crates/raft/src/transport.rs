@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use cairn_model::backoff::Backoff;
@@ -120,6 +120,8 @@ struct Link {
     /// Tried in turn: the address that the peer advertises, then the one in the state.
     addresses: Vec<Address>,
     queue: mpsc::Sender<Message>,
+    /// The last stream has failed because the peer's port refused the connection.
+    is_refused: Arc<AtomicBool>,
     _task: TaskHandle,
 }
 
@@ -199,15 +201,27 @@ impl Transport {
     fn open(&self, to: NodeId, addresses: Vec<Address>) -> Link {
         let (sender, queue) = mpsc::channel(PEER_QUEUE_MAX);
         let hello = self.hello(to);
-        let task =
-            run_link(self.io.clone(), hello, addresses.clone(), queue, self.news.clone(), self.apply_lag_ms.clone());
-        Link { addresses, queue: sender, _task: self.io.spawn.spawn("peer stream", Box::pin(task)) }
+        let is_refused = Arc::<AtomicBool>::default();
+        let shared = LinkShared { is_refused: is_refused.clone(), apply_lag_ms: self.apply_lag_ms.clone() };
+        let task = run_link(self.io.clone(), hello, addresses.clone(), queue, self.news.clone(), shared);
+        Link { addresses, queue: sender, is_refused, _task: self.io.spawn.spawn("peer stream", Box::pin(task)) }
+    }
+
+    /// Whether the last [`News::Unreachable`] of a peer was for a refused connection.
+    pub(crate) fn is_refused(&self, id: NodeId) -> bool {
+        self.links.get(&id).is_some_and(|link| link.is_refused.load(Relaxed))
     }
 
     /// Queues a message; false if it was dropped, because the peer is unknown or its queue is full.
     pub fn send(&self, message: Message) -> bool {
         self.links.get(&NodeId(message.to)).is_some_and(|link| link.queue.try_send(message).is_ok())
     }
+}
+
+/// What a link's task shares with the transport.
+struct LinkShared {
+    is_refused: Arc<AtomicBool>,
+    apply_lag_ms: Arc<AtomicU64>,
 }
 
 /// Keeps one stream open for as long as the link exists.
@@ -217,13 +231,14 @@ async fn run_link(
     addresses: Vec<Address>,
     mut queue: mpsc::Receiver<Message>,
     news: mpsc::Sender<News>,
-    apply_lag_ms: Arc<AtomicU64>,
+    LinkShared { is_refused, apply_lag_ms }: LinkShared,
 ) {
     let mut jitter = io.rng.stream(&format!("reconnect to {}", hello.to));
     let mut backoff = Backoff::new(RECONNECT_PAUSE_MIN, RECONNECT_PAUSE_MAX);
     let failures = Repeats::new();
     for address in addresses.iter().cycle() {
         let opened = io.clock.now();
+        is_refused.store(false, Relaxed);
         // Frames wait here only while the connection takes them slower than they come.
         let (frames, outgoing) = mpsc::channel(1);
         let mut request = Request::new(ReceiverStream::new(outgoing));
@@ -237,6 +252,7 @@ async fn run_link(
                     if status.metadata().contains_key(REMOVED) {
                         let _ = news.try_send(News::Removed);
                     }
+                    is_refused.store(ChannelError::is_refused(&status), Relaxed);
                     let why = ChannelError::explain(&status);
                     if failures.is_news(&why, io.clock.now()) {
                         tracing::warn!(to = %hello.to, %address, why, "there is no way to a member");

@@ -99,7 +99,8 @@ async fn call(
     let endpoint = network.state.lock().unwrap().listeners.get(&address).cloned();
     let Some(Endpoint { host: to, node: target, routes: Some(mut routes), .. }) = endpoint else {
         timer::sleep(network.delay(from, from)).await;
-        return Err(ChannelError::Connect(format!("connect to {address}: connection refused").into()));
+        let text = format!("connect to {address}: connection refused");
+        return Err(ChannelError::Connect(std::io::Error::new(std::io::ErrorKind::ConnectionRefused, text).into()));
     };
     if network.is_cut(from, to) || network.is_cut(to, from) {
         drop(routes);

@@ -44,6 +44,14 @@ impl ChannelError {
         }
     }
 
+    /// Whether a call failed because the peer's machine has answered that nothing listens on the port.
+    #[doc(hidden)]
+    pub fn is_refused(status: &tonic::Status) -> bool {
+        let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
+        let mut errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
+        errors.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    }
+
     /// Whether a call failed because no connection was made.
     pub fn is_connect(status: &tonic::Status) -> bool {
         let mut source = std::error::Error::source(status);

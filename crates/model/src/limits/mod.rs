@@ -2,6 +2,7 @@
 
 mod actors;
 mod backups;
+mod failover;
 mod projects;
 mod routes;
 mod runs;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 pub use self::actors::*;
 pub use self::backups::*;
+pub use self::failover::*;
 pub use self::projects::*;
 pub use self::routes::*;
 pub use self::runs::*;
