@@ -4,7 +4,7 @@ use cairn_control::controller::Renewals;
 use cairn_model::error::Fault;
 use cairn_model::error_text::NO_MAJORITY;
 use cairn_model::headers;
-use cairn_model::ids::{Index, LeaseId};
+use cairn_model::ids::{Index, LeaseId, NodeId};
 use cairn_model::proto::etcdserverpb::{LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use cairn_model::proto::v1::cluster_client::ClusterClient;
 use cairn_model::proto::v1::{self, TimeReply, TimeRequest, reply};
@@ -85,7 +85,15 @@ impl Server {
     }
 
     async fn time_of_leader(&self, lease: LeaseId, deadline: Monotonic) -> Result<TimeReply, Status> {
-        let leader = self.await_leader(deadline).await?;
+        loop {
+            let leader = self.await_leader(deadline).await?;
+            if let Some(time) = Box::pin(self.unless_deposed(leader, self.time_of(leader, lease, deadline))).await {
+                return time;
+            }
+        }
+    }
+
+    async fn time_of(&self, leader: NodeId, lease: LeaseId, deadline: Monotonic) -> Result<TimeReply, Status> {
         if leader == self.identity.id {
             return Ok(self.own_time(lease));
         }

@@ -4,12 +4,17 @@
 //!   leader known? ──(another member)──► forward ──► wait until the own state has the result ──► reply
 //!        └───────(this member)───────► admission, disk space, keys' quota ──► propose ──► committed, applied ──► reply
 //! ```
+//!
+//! No command waits for a leader that has been replaced. Its outcome is then unknown, and it is proposed again if that
+//! can have no second effect.
 
 use bytes::Bytes;
+use cairn_model::backoff::Backoff;
 use cairn_model::ids::{Index, LeaseId, NodeId};
 use cairn_model::limits::{CONTROL_PERIOD, TICK};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{self, reply};
+use cairn_model::rules::command::is_uncached_reply;
 use cairn_model::rules::kind::{Growth, Visibility, traits};
 use cairn_model::time::Monotonic;
 use cairn_raft::handle::ProposeError;
@@ -20,7 +25,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use crate::admission::{Entry, Lane, Permit};
-use crate::forward::{Done, not_done, not_here_yet, not_leader, unknown_outcome};
+use crate::forward::{Done, is_not_done, not_done, not_here_yet, not_leader, unknown_outcome};
 use crate::{Server, code_of, internal};
 
 /// Where a command comes from.
@@ -41,6 +46,15 @@ const POSTPONED_BYTES_MAX: usize = 64;
 fn is_postponed(reply: &Bytes) -> bool {
     reply.len() <= POSTPONED_BYTES_MAX
         && v1::Reply::decode(reply.clone()).is_ok_and(|reply| command::is_put_off(&reply))
+}
+
+/// Whether a command may be in the log twice: its session filters it, or it only renews a lease.
+fn is_repeatable(command: &Checked) -> bool {
+    match command.kind() {
+        Kind::LeaseKeepAlive(_) | Kind::KeepSession(_) | Kind::RenewWorker(_) | Kind::RenewWorkers(_) => true,
+        Kind::KeepHost(keep) if !keep.leaves => true,
+        _ => command.command().session.is_some(),
+    }
 }
 
 impl Server {
@@ -65,7 +79,12 @@ impl Server {
                 _ => None,
             };
             let began = self.io.clock.now();
-            let (reply, _) = self.propose(command, deadline, Source::Client).await?;
+            let (reply, _) = match self.propose(command, deadline, Source::Client).await {
+                Err(status) if status.code() == Code::Aborted && is_repeatable(command) => {
+                    Box::pin(self.propose_again(command, deadline)).await.ok_or(status)?
+                }
+                result => result?,
+            };
             let count = if let Kind::Batch(batch) = command.kind() { batch.commands.len() as u32 } else { 1 };
             self.metrics.history.writes.observe(self.io.clock.now().since(began), count);
             let reply =
@@ -87,6 +106,40 @@ impl Server {
         self.propose(&command, deadline, source).await
     }
 
+    /// Repeats a command whose outcome is unknown. `None` if it stays unknown: a refusal of a later copy says nothing
+    /// about the first.
+    async fn propose_again(&self, command: &Checked, deadline: Monotonic) -> Option<Done> {
+        let clock = &self.io.clock;
+        for failures in 0.. {
+            let next = clock.now() + Backoff::new(TICK / 10, TICK).nth(failures);
+            if next + TICK >= deadline || clock.deadline(next, self.raft.ended()).await.is_ok() {
+                break;
+            }
+            match self.propose(command, deadline, Source::Client).await {
+                Ok(done) => {
+                    sometimes!("a member proposed a command of unknown outcome again");
+                    let is_uncached = v1::Reply::decode(done.0.clone()).is_ok_and(|reply| is_uncached_reply(&reply));
+                    return (command.command().session.is_none() || !is_uncached).then_some(done);
+                }
+                Err(status) if matches!(status.code(), Code::Aborted | Code::Unavailable) => {}
+                Err(_) => break,
+            }
+        }
+        None
+    }
+
+    /// Waits for an answer of `leader`. `None` if that member is replaced first.
+    pub async fn unless_deposed<T>(&self, leader: NodeId, answer: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            answer = answer => Some(answer),
+            () = self.raft.deposed(leader) => {
+                sometimes!("a new leader ended a wait for the old one");
+                None
+            }
+        }
+    }
+
     /// Proposes a command here if this member leads, and forwards it to the leader otherwise.
     async fn propose(&self, command: &Checked, deadline: Monotonic, source: Source) -> Result<Done, Status> {
         let traits = traits(command.kind());
@@ -106,8 +159,14 @@ impl Server {
                 let shares_call =
                     (traits.has_short_reply && !first && permit.lane != Lane::Costly).then_some(permit.lane);
                 let (passed, moved) = ((command.encoded(), shares_call), self.raft.other_leader(leader));
-                let answer = Box::pin(self.forwarder.pass_in_lane(leader, channel, passed, deadline, moved)).await?;
+                let forwarded = self.forwarder.pass_in_lane(leader, channel, passed, deadline, moved);
+                let answer = Box::pin(self.unless_deposed(leader, forwarded)).await.ok_or_else(unknown_outcome)?;
                 drop(permit);
+                let answer = match answer {
+                    // The leader has stepped down before it proposed the command.
+                    Err(status) if is_not_done(&status) && self.raft.status().leader != Some(leader) => None,
+                    answer => answer?,
+                };
                 match answer {
                     // Forward a postponed command again on its own, so that the rest of the batch does not wait for it.
                     Some((reply, _)) if is_postponed(&reply) && !first => first = true,
@@ -156,12 +215,11 @@ impl Server {
             };
             self.check_quota(command, deadline).await?;
             let began = self.io.clock.now();
-            match self
-                .io
-                .clock
-                .deadline(deadline, self.raft.propose_holding(command.encoded(), first, Some(Box::new(permit))))
-                .await
-            {
+            let proposed = async {
+                let proposed = self.raft.propose_holding(command.encoded(), first, Some(Box::new(permit)));
+                self.unless_deposed(leader, proposed).await.unwrap_or(Err(ProposeError::Unknown))
+            };
+            match self.io.clock.deadline(deadline, proposed).await {
                 Ok(Ok((reply, _))) if is_postponed(&reply) && restricted.is_some() => {
                     self.check_space(traits.growth)?
                 }

@@ -43,21 +43,8 @@ async fn propose(server: Arc<Server>, waiting: Vec<(Renewal, Monotonic)>) -> Vec
     server.io.clock.sleep(TICK).await;
     let renewals = waiting.into_iter().map(|(renewal, _)| renewal).collect();
     let kind = Kind::RenewWorkers(RenewWorkers { renewals });
-    let deadline = server.io.clock.now() + WATCH_PATIENCE;
-    // A renewal may be repeated, so it does not wait for a leader that has been replaced.
-    loop {
-        let replaced = async {
-            match server.raft.status().leader {
-                Some(leader) => server.raft.other_leader(leader).await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            biased;
-            done = Desired::execute(&*server, kind.clone(), deadline.since(server.io.clock.now())) => {
-                return if let Ok(reply::Kind::RenewWorkers(reply)) = done { reply.renewed } else { Vec::new() };
-            }
-            () = replaced => {}
-        }
+    match Desired::execute(&*server, kind, WATCH_PATIENCE).await {
+        Ok(reply::Kind::RenewWorkers(reply)) => reply.renewed,
+        _ => Vec::new(),
     }
 }

@@ -218,3 +218,24 @@ fn keys_reject(keys: &rejection::Keys) -> Option<KvReject> {
         Why::Corrupt => KvReject::Corrupt,
     })
 }
+
+/// Whether a session does not cache this rejection. Another copy of the same request may then still take effect.
+#[doc(hidden)]
+pub fn is_uncached(reject: &Reject) -> bool {
+    use crate::error::{AuthReject, KvReject};
+    matches!(
+        reject,
+        Reject::SessionExpired(_)
+            | Reject::WindowFull { .. }
+            | Reject::Stale { .. }
+            | Reject::Invalid { .. }
+            | Reject::Kv(KvReject::EntryFull)
+            | Reject::Auth(AuthReject::UserMissing | AuthReject::Denied)
+    )
+}
+
+/// Whether a reply is such a rejection.
+#[doc(hidden)]
+pub fn is_uncached_reply(reply: &v1::Reply) -> bool {
+    matches!(&reply.kind, Some(v1::reply::Kind::Rejection(it)) if reject(it).as_ref().is_some_and(is_uncached))
+}

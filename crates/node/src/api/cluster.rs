@@ -339,8 +339,9 @@ impl ClusterService {
         request.metadata_mut().insert_bin(AUTHOR, MetadataValue::from_bytes(author.as_bytes()));
         headers::name(self.0.identity.cluster, Some(id), request.metadata_mut());
         request.set_timeout(deadline.since(clock.now()));
-        let answer = clock.deadline(*deadline, call(ClusterClient::new(self.0.channel(&leader)), request)).await;
-        answer.unwrap_or_else(|_| Err(Status::unavailable(format!("no answer from the leader at {leader}; ask again"))))
+        let called = self.0.unless_deposed(id, call(ClusterClient::new(self.0.channel(&leader)), request));
+        let answer = clock.deadline(*deadline, called).await.ok().flatten();
+        answer.unwrap_or_else(|| Err(Status::unavailable(format!("no answer from the leader at {leader}; ask again"))))
     }
 
     async fn move_here(&self, request: &MoveRequest, asker: &Asker) -> Result<MoveReply, Status> {
