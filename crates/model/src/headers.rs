@@ -26,6 +26,9 @@ pub const CONFIRMED: &str = "confirmed";
 /// On the refusal of a blob: the server lacks disk space, so waiting does not help.
 #[doc(hidden)]
 pub const NO_SPACE: &str = "cairn-no-space";
+/// On a request that another member is working on, too. A busy member refuses it.
+#[doc(hidden)]
+pub const HEDGE: &str = "cairn-hedge";
 
 /// Parses gRPC's timeout header: up to eight digits and a unit.
 pub fn parse_timeout(text: &str) -> Option<Duration> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cairn_model::error::AuthReject::TokenInvalid;
 use cairn_model::error::Reject;
+use cairn_model::headers::HEDGE;
 use cairn_model::io::CREDENTIAL_INVALID;
 use cairn_model::limits::{BATCHER_ITEMS_MAX, REQUEST_TIMEOUT_MAX};
 use cairn_model::proto::v1::change_access::Change::CreateToken;
@@ -17,7 +18,7 @@ use cairn_state::command::Checked;
 use cairn_state::lease;
 use cairn_state::{actor, command, credential, format, kv, task};
 use futures_util::future::join_all;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::answer::Answer;
 use super::dispatch::Call;
@@ -35,7 +36,16 @@ fn check_token(caller: &Caller, rejection: &v1::Rejection) -> Result<(), Status>
     }
 }
 
+/// Refuses a hedged request while this member is busy. Its first copy is most likely slow for that reason.
+fn check_hedge(Call { server, metadata, .. }: &Call) -> Result<(), Status> {
+    if metadata.contains_key(HEDGE) && server.admission.is_busy(server.io.clock.now()) {
+        return Err(forward::not_done(Code::ResourceExhausted, "not done: too busy for a hedged request".into()));
+    }
+    Ok(())
+}
+
 pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
+    check_hedge(&call)?;
     let mut command: Command = call.message().await?;
     let Call { server, caller, deadline, metadata, span, .. } = call;
     span.iter().zip(&command.kind).for_each(|(span, kind)| span.name_command(kind));
@@ -142,6 +152,7 @@ pub(super) async fn pass_on(mut call: Call) -> Result<Answer, Status> {
 }
 
 pub(super) async fn query(mut call: Call) -> Result<Answer, Status> {
+    check_hedge(&call)?;
     let query: v1::QueryRequest = call.message().await?;
     call.span.iter().zip(&query.kind).for_each(|(span, kind)| span.name_query(kind));
     let mut room = Room::default();

@@ -6,12 +6,14 @@
 
 mod access;
 mod actors;
+mod attempts;
 mod auth;
 mod backup;
 mod batch;
 mod enrolment;
 #[doc(hidden)]
 pub mod executors;
+mod hedging;
 mod jobs;
 mod kv;
 mod leases;
@@ -37,10 +39,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_model::error::{AuthReject, KvReject, Reject};
-use cairn_model::error_text::{self, Cause};
+use cairn_model::error::Reject;
+use cairn_model::error_text::Cause;
 use cairn_model::headers;
-use cairn_model::headers::{LEADER_HINT, is_not_done};
 use cairn_model::ids::{Address, ClusterId, NodeId, Revision, Seq, SessionId};
 use cairn_model::io::ChannelError;
 use cairn_model::io::{Channel, Io, presenting};
@@ -54,12 +55,13 @@ use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::store_client::StoreClient;
 use cairn_model::proto::v1::{self, query_reply, query_request, reply};
 use cairn_model::rules::command;
-use cairn_model::time::Monotonic;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
+use self::attempts::{Attempt, Failure, failure};
 use self::batch::Batches;
+use self::hedging::Hedging;
 pub use self::kv::{is_at, is_created_at, revision, with_prefix};
 pub use self::leases::HeldLease;
 pub use self::lock::{Entered, Line, Turn};
@@ -75,8 +77,6 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Members that are probed at once.
 const ASKED_AT_ONCE: usize = 512;
-/// How long a call goes unanswered before the notice callback runs.
-const SILENCE: Duration = Duration::from_secs(1);
 /// Pause between attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -171,6 +171,7 @@ pub struct State {
     is_silent: bool,
     /// The most telling failure since the last answer.
     outage: Option<Outage>,
+    hedges: hedging::Budget,
     /// A format that the cluster is known to have reached.
     format: u32,
 }
@@ -188,37 +189,8 @@ impl Drop for EndOnDrop<'_> {
     }
 }
 
-/// How an attempt at one member failed.
-enum Failure {
-    NotDone(String),
-    Unknown(String),
-    Final(ClientError),
-}
-
-/// One attempt at one member.
-type Attempt<T> = BoxFuture<'static, Result<tonic::Response<T>, Status>>;
-
 fn store(channel: Channel) -> StoreClient<Channel> {
     StoreClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
-}
-
-fn failure(status: Status) -> Failure {
-    if let Some(reject) = error_text::auth_reject(&status) {
-        return Failure::Final(ClientError::Rejected(reject.into()));
-    }
-    // The etcd-compatible services use etcd's error messages.
-    let text = status.message().trim_start_matches("etcdserver: ").trim_start_matches("not done: ").to_owned();
-    match status.code() {
-        Code::InvalidArgument
-        | Code::Unimplemented
-        | Code::OutOfRange
-        | Code::NotFound
-        | Code::AlreadyExists
-        | Code::FailedPrecondition
-        | Code::Unauthenticated => Failure::Final(ClientError::Invalid(text)),
-        _ if is_not_done(&status) => Failure::NotDone(text),
-        _ => Failure::Unknown(text),
-    }
 }
 
 impl Client {
@@ -272,7 +244,8 @@ impl Client {
         Self { timeout, ..self.clone() }
     }
 
-    /// Sets how long one member may take to answer before the client tries the next. The default is 3 seconds.
+    /// Sets how long one member may take to answer before the client gives it up. The default is 3 seconds. Reads and most
+    /// commands also go to a second member after 300 ms.
     pub fn with_attempt_timeout(self, attempt_timeout: Duration) -> Self {
         Self { attempt_timeout, batches: Arc::default(), ..self }
     }
@@ -323,9 +296,8 @@ impl Client {
     }
 
     async fn status_of(&self, request: v1::StatusRequest) -> Result<v1::StatusReply, ClientError> {
-        let status =
-            self.attempts(|channel, _| Box::pin(async move { ClusterClient::new(channel).status(request).await }));
-        status.await.map_err(ClientError::of_read)
+        let ask = |channel, _| Box::pin(async move { ClusterClient::new(channel).status(request).await }) as _;
+        self.hedged_attempts(Some(Hedging::after(Duration::ZERO)), &mut false, ask).await.map_err(ClientError::of_read)
     }
 
     /// Asks each member directly and concurrently whether it is serving, and for its status. A member that does not
@@ -453,7 +425,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]. A rejection by the state machine is returned in the reply, not as an error.
     pub async fn execute_again(&self, cluster: ClusterId, kind: Kind) -> Result<v1::Reply, ClientError> {
-        self.attempts(|channel, deadline| {
+        self.hedged_attempts(Hedging::of_idempotent(&kind), &mut false, |channel, deadline| {
             let mut request = Request::new(command::plain("", kind.clone()));
             headers::name(cluster, None, request.metadata_mut());
             request.set_timeout(deadline.since(self.io.clock.now()));
@@ -500,7 +472,7 @@ impl Client {
     async fn execute_once(&self, session: SessionId, seq: Seq, kind: &Kind) -> Result<reply::Kind, ClientError> {
         let mut unsure = false;
         let result = self
-            .attempts_noting(&mut unsure, |channel, deadline| {
+            .hedged_attempts(Hedging::of_session(kind), &mut unsure, |channel, deadline| {
                 let acknowledged = self.acknowledged(session);
                 let header = v1::SessionHeader { session: session.0, seq: seq.0, acknowledged };
                 let command = v1::Command { session: Some(header), ..command::plain("", kind.clone()) };
@@ -515,14 +487,10 @@ impl Client {
                 self.forget(session);
                 Err(ClientError::Unknown(reject.to_string()))
             }
-            // These rejections are not cached, so an earlier attempt that is still in flight may take effect.
-            Err(ClientError::Rejected(
-                reject @ (Reject::WindowFull { .. }
-                | Reject::Stale { .. }
-                | Reject::Invalid { .. }
-                | Reject::Kv(KvReject::EntryFull)
-                | Reject::Auth(AuthReject::UserMissing | AuthReject::Denied)),
-            )) if unsure => Err(ClientError::Unknown(reject.to_string())),
+            // An earlier attempt that is still in flight may take effect.
+            Err(ClientError::Rejected(reject)) if unsure && command::is_uncached(&reject) => {
+                Err(ClientError::Unknown(reject.to_string()))
+            }
             answer => answer,
         }
     }
@@ -585,9 +553,10 @@ impl Client {
     /// Executes a command without a session, so it may take effect more than once.
     fn execute_plain(&self, kind: Kind) -> BoxFuture<'_, Result<reply::Kind, ClientError>> {
         Box::pin(async move {
+            let hedging = Hedging::of_idempotent(&kind);
             let command = command::plain("", kind);
             let reply = self
-                .attempts(|channel, deadline| {
+                .hedged_attempts(hedging, &mut false, |channel, deadline| {
                     let mut request = Request::new(command.clone());
                     request.set_timeout(deadline.since(self.io.clock.now()));
                     Box::pin(async move { store(channel).execute(request).await })
@@ -609,9 +578,10 @@ impl Client {
     ) -> BoxFuture<'_, Result<query_reply::Kind, ClientError>> {
         Box::pin(async move {
             self.qualify_query(&mut kind);
+            let hedging = Some(Hedging::of_query(&kind));
             let query = v1::QueryRequest { serializable, namespace: self.namespace.to_string(), kind: Some(kind) };
             let reply = self
-                .attempts(|channel, deadline| {
+                .hedged_attempts(hedging, &mut false, |channel, deadline| {
                     let mut request = Request::new(query.clone());
                     request.set_timeout(deadline.since(self.io.clock.now()));
                     Box::pin(async move { store(channel).query(request).await })
@@ -623,94 +593,6 @@ impl Client {
                 kind => kind.ok_or_else(|| ClientError::Unavailable("an answer from a newer version".into())),
             }
         })
-    }
-
-    async fn attempts<T>(&self, attempt: impl Fn(Channel, Monotonic) -> Attempt<T> + Send) -> Result<T, ClientError> {
-        self.attempts_noting(&mut false, attempt).await
-    }
-
-    /// Tries the members in turn until one answers or the deadline passes. Sets `unsure` if an attempt's outcome is
-    /// unknown.
-    async fn attempts_noting<T>(
-        &self,
-        unsure: &mut bool,
-        attempt: impl Fn(Channel, Monotonic) -> Attempt<T> + Send,
-    ) -> Result<T, ClientError> {
-        let clock = &self.io.clock;
-        let began = clock.now();
-        let deadline = began + self.timeout;
-        // The last error of each endpoint: together they explain more than any single one.
-        let mut said: BTreeMap<usize, String> = BTreeMap::new();
-        loop {
-            let turn = self.lock().preferred % self.endpoints.len();
-            let (address, channel) = &self.endpoints[turn];
-            let until = deadline.min(clock.now() + self.attempt_timeout);
-            let mut hint = None;
-            let mut token = None;
-            let asked = async {
-                // A busy member may need longer than an attempt to hash a password, so each retry there has more time.
-                let more = if said.contains_key(&turn) { clock.now().since(began) } else { Duration::ZERO };
-                self.log_in(channel, deadline.min(until + more)).await?;
-                let until = deadline.min(clock.now() + self.attempt_timeout);
-                token = self.token();
-                Ok(clock.deadline(until, attempt(channel.clone(), until)).await)
-            };
-            let outcome = match asked.await {
-                Err(failure) => failure,
-                Ok(Ok(Ok(response))) => {
-                    sometimes!(*unsure, "a command was answered after an attempt of unknown outcome");
-                    let mut state = self.lock();
-                    state.is_silent = false;
-                    state.outage = None;
-                    return Ok(response.into_inner());
-                }
-                Ok(Ok(Err(status))) if self.is_outdated(&status, token.as_ref()) => {
-                    Failure::NotDone(status.message().to_owned())
-                }
-                Ok(Ok(Err(status))) => {
-                    let value = status.metadata().get(LEADER_HINT).and_then(|value| value.to_str().ok());
-                    hint = value.map(str::to_owned);
-                    self.note_outage(Outage::of(&status));
-                    failure(status)
-                }
-                Ok(Err(_)) => Failure::Unknown("no answer in time".into()),
-            };
-            match outcome {
-                // This attempt had no effect, but an earlier one may have taken effect, or may still do so.
-                Failure::Final(error) if *unsure => return Err(ClientError::Unknown(error.to_string())),
-                Failure::Final(error) => {
-                    self.lock().outage = None;
-                    return Err(error);
-                }
-                Failure::NotDone(why) => drop(said.insert(turn, format!("{address}: {why}"))),
-                Failure::Unknown(why) => {
-                    *unsure = true;
-                    let why = format!("{address}: {why}");
-                    // Keep an earlier error that says more: the deadline cut this attempt short, or a TLS server closed
-                    // the connection before its alert was read.
-                    let is_tls = self.lock().outage == Some(Outage::Connection(cairn_sys::ConnectionFailure::NotPlain));
-                    match clock.now() >= deadline || is_tls {
-                        true => drop(said.entry(turn).or_insert(why)),
-                        false => drop(said.insert(turn, why)),
-                    }
-                }
-            }
-            sometimes!(hint.is_some(), "a client was told who leads");
-            let named = hint.and_then(|hint| self.endpoints.iter().position(|(address, _)| address.as_str() == hint));
-            self.lock().preferred = named.unwrap_or(turn + 1);
-            // An attempt that the deadline cuts short would turn a refusal into an unknown outcome.
-            if clock.now() + 2 * RETRY_PAUSE >= deadline {
-                break;
-            }
-            if let Some(notice) = self.notice.filter(|_| clock.now().since(began) >= SILENCE)
-                && !std::mem::replace(&mut self.lock().is_silent, true)
-            {
-                notice(&said.values().cloned().collect::<Vec<_>>().join(", "));
-            }
-            clock.sleep(RETRY_PAUSE).await;
-        }
-        let said = said.into_values().collect::<Vec<_>>().join(", ");
-        Err(if *unsure { ClientError::Unknown(said) } else { ClientError::Unavailable(said) })
     }
 }
 

@@ -227,6 +227,11 @@ impl Admission {
         self.waits().are_lasting(now)
     }
 
+    /// Whether a command has just waited.
+    pub fn is_busy(&self, now: Monotonic) -> bool {
+        self.waits().are_recent(now)
+    }
+
     fn waits(&self) -> MutexGuard<'_, Waits> {
         self.waits.lock().expect("no code panics while it holds the waits")
     }

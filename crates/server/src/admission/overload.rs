@@ -8,6 +8,8 @@ use cairn_model::time::Monotonic;
 const LASTING: Duration = Duration::from_secs(5);
 /// A longer time without a wait ends it.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
+/// A command that keeps waiting notes that more often than this.
+const RECENT: Duration = Duration::from_secs(1);
 
 /// The first and the last time of the latest series of waits.
 #[derive(Default)]
@@ -20,6 +22,10 @@ impl Waits {
 
     pub(super) fn are_lasting(&self, now: Monotonic) -> bool {
         self.current(now).is_some_and(|(first, last)| last >= first + LASTING)
+    }
+
+    pub(super) fn are_recent(&self, now: Monotonic) -> bool {
+        self.0.is_some_and(|(_, last)| now <= last + RECENT)
     }
 
     fn current(&self, now: Monotonic) -> Option<(Monotonic, Monotonic)> {
