@@ -112,7 +112,7 @@ fn counters(
         attempts_assigned, workers_live, leases_live, alarms_no_space, alarms_corrupt, auth_revision, jobs, events, inputs_bytes,
         runs_started, runs_live, runs_ended, runs_bytes, run_changes, run_fences, workflows, tokens_created, audit_records, damaged,
         replies_bytes, compacts_own_history: _, calendar_shift_ms: _, calendar_debt_ms: _, secret_changes, ref sealing_keys,
-        hold: _, route_changes: _,
+        hold: _, route_changes: _, suspect_servers: _,
         applied_index: _, applied_term: _, cluster_time_ms: _, rows_digest: _, conf_state: _, compacted: _, sweep_from: _, format: _,
         term_began_ms: _, noted_term: _, auth_enabled: _, auth_key: _, calendar_ms: _, calendar_at_ms: _, calendar_ahead_ms: _, calendar_back_ms: _,
         patient_until_ms: _, grace_floor_ms: _, credential_key: _, needs_credential_key: _, tuples, objects, ref executors,

@@ -98,6 +98,7 @@ kinds! { |it|
     PutProject (Work, 1) => work::put_project(it),
     AllowPath (Work, 1) => work::allow_path(it),
     ChangeRoutes (Work, 1) => work::change_routes(it),
+    SetSuspicions (Work, 1) => work::set_suspicions(it),
     PutOrder (Work, 1) => work::put_order(it),
     ChangeNetwork (Work, 1) => work::network(it),
     ChangeRun (Runs, 14) => runs::change(it),

@@ -266,7 +266,12 @@ fn progress(it: &Source<'_, '_>, call: u64) -> Said {
     let end = match it.below(10) {
         0..4 => Some(End::Result(outcome(it))),
         4 => Some(End::Suspended("a call".into())),
-        5 => Some(End::Failed(Failure { why: "failed".into(), pause_ms: 500, is_unsent: it.one_in(2) })),
+        5 => Some(End::Failed(Failure {
+            why: "failed".into(),
+            pause_ms: 500,
+            is_unsent: it.one_in(2),
+            is_undelivered: it.one_in(2),
+        })),
         6 => Some(End::Stuck("stuck".into())),
         _ => None,
     };

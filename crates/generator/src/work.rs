@@ -271,6 +271,18 @@ pub(crate) fn allow_path(it: &Source<'_, '_>) -> AllowPath {
     AllowPath { worker: it.below(4), path: Some(path), revokes: it.one_in(3) }
 }
 
+pub(crate) fn set_suspicions(it: &Source<'_, '_>) -> SetSuspicions {
+    use cairn_model::proto::v1::suspicion::Peer;
+    let id = it.below(4);
+    let suspicion = Suspicion {
+        peer: Some(it.pick(&[Peer::Server(id), Peer::Worker(id), Peer::Host(id)])),
+        is_suspect: !it.one_in(3),
+        renewed_ms: it.pick(&[0, u64::MAX]),
+        last_index: it.pick(&[0, u64::MAX]),
+    };
+    SetSuspicions { suspicions: vec![suspicion] }
+}
+
 pub(crate) fn put_order(it: &Source<'_, '_>) -> PutOrder {
     let account = Some(AcmeAccount { revision: it.below(2), ..default() });
     PutOrder {

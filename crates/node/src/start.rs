@@ -166,6 +166,9 @@ impl NodeBuilder {
             }),
             controllers::spawn(&server, "sweeps", controllers::sweep),
             controllers::spawn(&server, "runs", controllers::turn_runs),
+            controllers::spawn(&server, "suspicion", move |server| {
+                cairn_server::suspicion::run(server, self.election_timeout)
+            }),
             io.spawn.spawn("scrub", Box::pin(scrub::run(server.clone(), self.scrub_pause))),
             io.spawn.spawn("address", Box::pin(join::announce(server.clone(), uuid, address.clone(), seeds))),
             io.spawn.spawn("digests", Box::pin(divergence::watch(server.clone()))),

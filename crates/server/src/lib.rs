@@ -26,6 +26,7 @@
 //! | [`pool`] | threads for long work |
 //! | [`invoker`] | the host that calls deployments by Restate's protocol |
 //! | [`desired`] | the desired state of this member's own worker |
+//! | [`suspicion`] | finding and reporting the peers that may be gone |
 //! | [`worker_renewals`] | gathering the renewals of worker-only nodes into shared commands |
 //!
 //! A [`Server`] decides nothing about commands by itself: [`rules::kind`](cairn_model::rules::kind) has the table.
@@ -60,6 +61,7 @@ mod routes;
 pub mod secrets;
 mod space;
 mod startup;
+pub mod suspicion;
 pub mod worker_renewals;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -173,6 +175,9 @@ pub struct Server {
     pub blobs_wanted: tokio::sync::Notify,
     /// Notified when this member has added a deployment.
     pub deployed: tokio::sync::Notify,
+    /// What this member's streams have seen of their peers.
+    #[doc(hidden)]
+    pub suspicions: suspicion::Suspicions,
     logins: prepare::Logins,
     executor_survey: executors::Survey,
     recorded: access::Recorded,
@@ -233,6 +238,7 @@ impl Server {
             renewals: Renewals::default(),
             differs_from: Mutex::default(),
             deployed: Default::default(),
+            suspicions: Default::default(),
             logins: Mutex::default(),
             executor_survey: Mutex::default(),
             recorded: Mutex::default(),

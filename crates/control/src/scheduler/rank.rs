@@ -23,6 +23,8 @@ pub(crate) struct Score {
     pub(super) ended_often: u32,
     /// It holds no room for the task, and has not its predecessor's published port.
     pub(super) is_unreserved: bool,
+    /// It may be gone.
+    pub(super) is_suspect: bool,
     pub(crate) standing: Standing,
     /// Attempts of the task that have ended there, except by a drain or a preemption. It may be the worker's fault.
     pub(super) ended: u32,
@@ -251,7 +253,7 @@ impl<'a> Ranker<'a> {
     }
 
     pub(super) fn score_anyway(&self, worker: &Worker) -> Score {
-        let is_suspect = |attempt: &&Attempt| {
+        let has_ended_there = |attempt: &&Attempt| {
             let is_blameless = |reason| match reason {
                 // A crash is no reason to take a published port from the address that clients know.
                 Reason::Exited | Reason::Unhealthy => task::shares_ports(self.task),
@@ -259,11 +261,12 @@ impl<'a> Ranker<'a> {
             };
             attempt.worker == worker.id && attempt.exit.as_ref().is_some_and(|exit| !is_blameless(exit.reason()))
         };
-        let ended = self.task.attempts.iter().filter(is_suspect).count() as u32;
+        let ended = self.task.attempts.iter().filter(has_ended_there).count() as u32;
         let wanted = amounts(Some(task::wanted(self.task)));
         Score {
             ended_often: ended / 2,
             is_unreserved: worker.id != expected_on(self.task),
+            is_suspect: worker.is_suspect,
             standing: self.standing(worker),
             ended,
             strategy: strategy_key(scheduling::of(self.task).strategy(), worker, wanted),

@@ -91,7 +91,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         | command::Kind::DeclareDead(_)
         | command::Kind::ExpireWorkers(_)
         | command::Kind::StopJob(_) => Ok(()),
-        command::Kind::ReportHealth(_) | command::Kind::RecordAudit(_) => Ok(()),
+        command::Kind::ReportHealth(_) | command::Kind::RecordAudit(_) | command::Kind::SetSuspicions(_) => Ok(()),
         command::Kind::RecordRuns(record) => workflow::check_records(record),
         command::Kind::ChangeRun(change) => workflow::check_change(change),
         command::Kind::KeepHost(keep) => workflow::check_host(keep),

@@ -87,6 +87,8 @@ pub const PROJECTS: u32 = 9;
 pub const SHARED_MOVES: u32 = 9;
 /// The first format in which a repair withdraws the address of an instance whose row is lost.
 pub const LOST_ADDRESSES: u32 = 9;
+/// The first format in which suspects get no new work, and a call leaves a member that cannot deliver it.
+pub const SUSPICION: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

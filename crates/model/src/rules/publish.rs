@@ -20,6 +20,13 @@ pub fn is_fit(task: &Task) -> bool {
     task.phase() == TaskPhase::Running && !super::task::is_ending(task) && task.instance.as_ref().is_some_and(fit)
 }
 
+/// Whether a fit instance leaves its connections to the others, because its worker is a suspect. It still counts as
+/// healthy, and as published.
+#[doc(hidden)]
+pub fn is_withheld(task: &Task) -> bool {
+    is_fit(task) && task.instance.as_ref().is_some_and(|instance| instance.is_withheld)
+}
+
 /// How many places have an instance that may be published. During an update a place may have two.
 pub fn healthy_places(instances: &[Task]) -> u32 {
     let places = instances.iter().filter(|task| is_fit(task)).filter_map(|task| Some(task.instance.as_ref()?.place));

@@ -11,6 +11,9 @@
 //!
 //! The first look also follows a question, and thus a read barrier. So a worker that switches servers never sees an
 //! older state than before.
+//!
+//! A worker whose stream closes, or whose question is overdue, is reported as a [suspect](cairn_server::suspicion). Its
+//! next question ends that, on whichever server.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,7 +23,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_model::ids::{ClusterId, Index, NodeId, TaskId};
 use cairn_model::io::CREDENTIAL_INVALID;
-use cairn_model::limits::{WATCH_PATIENCE, WATCH_PERIOD, WATCH_PERIOD_MAX, WATCH_SILENCE, WATCHES_MAX};
+use cairn_model::limits::{
+    SUSPICION_SILENCE, TICK, WATCH_PATIENCE, WATCH_PERIOD, WATCH_PERIOD_MAX, WATCH_SILENCE, WATCHES_MAX,
+};
+use cairn_model::proto::v1::suspicion::Peer;
 use cairn_model::proto::v1::watch_reply::Kind;
 use cairn_model::proto::v1::{self, LookEnd, MemberRole, RenewWorker, WatchReply, WatchRequest};
 use cairn_model::rules::format::SHARED_RENEWALS;
@@ -87,6 +93,7 @@ impl v1::work_server::Work for WorkService {
             end: LookEnd::default(),
             parts: VecDeque::new(),
             heard: now,
+            overdue_at: None,
             _entered: entered,
         };
         let parts = stream::try_unfold(Box::new(watching), |mut watching| async move {
@@ -129,7 +136,17 @@ struct Watching {
     parts: VecDeque<WatchReply>,
     /// When the worker's last request arrived.
     heard: Monotonic,
+    /// When its silence makes it a suspect; `None` while it waits for this server, and once it is reported.
+    overdue_at: Option<Monotonic>,
     _entered: Entered,
+}
+
+impl Drop for Watching {
+    fn drop(&mut self) {
+        if self.overdue_at.is_some() {
+            self.report(true);
+        }
+    }
 }
 
 impl Watching {
@@ -137,7 +154,7 @@ impl Watching {
     async fn go_on(&mut self) -> Result<bool, Status> {
         let clock = self.server.io.clock.clone();
         let asked = {
-            let Self { server, asks, changes, seen, volatile, has_orders, heard, .. } = self;
+            let Self { server, asks, changes, seen, volatile, has_orders, heard, overdue_at, .. } = self;
             let changed = async {
                 let Some(changes) = changes else { return std::future::pending().await };
                 desired::changed(server, changes, (!volatile.is_empty() || *has_orders).then_some(*seen)).await;
@@ -149,14 +166,13 @@ impl Watching {
                     None => return Ok(false),
                 },
                 () = changed => None,
-                () = clock.sleep_until(*heard + WATCH_SILENCE) => {
-                    return Err(Status::deadline_exceeded(format!("the worker sent no request for {WATCH_SILENCE:?}")));
-                }
+                () = clock.sleep_until(overdue_at.unwrap_or(*heard + WATCH_SILENCE)) => return self.on_silence(),
             }
         };
         match asked {
             Some(mut asked) => {
                 self.heard = clock.now();
+                self.overdue_at = None;
                 let (number, renewal) = (asked.asked, asked.renewal.take());
                 self.gather().await?;
                 self.greet(asked)?;
@@ -165,10 +181,34 @@ impl Watching {
                     None => self.confirm().await?,
                 }
                 self.look(Some(number))?;
+                let next = clock.now().max(self.heard + Duration::from_millis(self.end.period_ms.into()));
+                self.overdue_at = Some(next + SUSPICION_SILENCE);
+                if self.row.as_ref().is_some_and(|row| row.is_suspect) {
+                    self.report(false);
+                }
             }
-            None => self.look(None)?,
+            None => self.look(None).inspect_err(|_| self.overdue_at = None)?,
         }
         Ok(true)
+    }
+
+    /// Reports a worker whose question is overdue, and later closes its stream.
+    fn on_silence(&mut self) -> Result<bool, Status> {
+        let now = self.server.io.clock.now();
+        match self.overdue_at.take() {
+            None => return Err(Status::deadline_exceeded(format!("the worker sent no request for {WATCH_SILENCE:?}"))),
+            // This server is late itself, and may not have read the question yet.
+            Some(at) if now > at + TICK => self.overdue_at = Some(now + SUSPICION_SILENCE),
+            Some(_) => self.report(true),
+        }
+        Ok(true)
+    }
+
+    fn report(&self, is_suspect: bool) {
+        if let Some(v1::Worker { id, renewed_ms, .. }) = self.row {
+            let peer = Some(Peer::Worker(id));
+            self.server.suspicions.report(v1::Suspicion { peer, is_suspect, renewed_ms, last_index: 0 });
+        }
     }
 
     /// Identifies the worker from its first request, and subscribes to its changes.

@@ -23,7 +23,7 @@ use cairn_model::rules::workflow::object::{BUILT_IN, check_operation};
 use cairn_model::spans::{self, Context, Span};
 use cairn_model::time::{Monotonic, WallTime};
 use cairn_state::workflow::object;
-use cairn_state::{calendar, workflow};
+use cairn_state::{calendar, format, workflow};
 use futures_util::StreamExt as _;
 use http_body_util::{BodyExt as _, StreamBody};
 use prost::Message as _;
@@ -49,6 +49,8 @@ const SERVICE_PATIENCE_MS: u64 = 3_600_000;
 const SERVICE_POLL_MS: u64 = 8_000;
 /// How often an attempt that gets no frames checks whether its instance has been given up.
 const LOSS_POLL: Duration = Duration::from_secs(2);
+/// How often it checks that while it waits for the head of a streaming response, which a living instance sends at once.
+const RESPONSE_POLL: Duration = Duration::from_millis(200);
 
 /// How long commands that need no answer wait for others.
 const LINGER: Duration = Duration::from_millis(2);
@@ -63,6 +65,8 @@ enum Stop {
     Fenced,
     /// The deployment is at fault, and may recover.
     Failed(String),
+    /// The request has got no response, for which this member's network may be at fault.
+    Undelivered(String),
     /// A retry would fail in the same way.
     Unsupported(String),
     /// A value exceeds its limit.
@@ -155,11 +159,19 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
     };
     let Some(endpoint) = endpoint else {
         let why = format!("the job {} has no healthy instance of deployment {}", site.deployment.job, run.version);
-        let end = Some(End::Failed(Failure { why, pause_ms: 0, is_unsent: true }));
+        let end = Some(End::Failed(Failure { why, pause_ms: 0, is_unsent: true, is_undelivered: false }));
         drop(view);
         host.record(run, (1, 0), AttemptProgress { end, ..Default::default() }).await;
         return Ok(());
     };
+    // Only a call without trouble is passed on untried, so the next member does try.
+    if endpoint.is_unreachable() && run.trouble.is_empty() && view.0.format >= format::SUSPICION {
+        let why = format!("member {} does not reach {}", host.server.identity.id, endpoint.url);
+        let end = Some(End::Failed(Failure { why, pause_ms: 0, is_unsent: true, is_undelivered: true }));
+        drop(view);
+        host.record(run, (1, 0), AttemptProgress { end, ..Default::default() }).await;
+        return Ok(());
+    }
     let bounds = Bounds::of_format(view.0.format);
     let start = journal::start(
         &view.1,
@@ -189,6 +201,12 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
         Err(Stop::Broken(fault)) => return Err(fault),
         Err(Stop::Failed(why)) => {
             next_attempt(run, &attempt.handler, reading.has_progressed, format!("{}: {why}", endpoint.url))
+        }
+        Err(Stop::Undelivered(why)) => {
+            match next_attempt(run, &attempt.handler, false, format!("{}: {why}", endpoint.url)) {
+                End::Failed(failure) => End::Failed(Failure { is_undelivered: true, ..failure }),
+                end => end,
+            }
         }
         Err(Stop::TooLarge(why)) if bounds == Bounds::LARGE => End::Result(object::failure(object::OVER_LIMIT, why)),
         Err(Stop::Unsupported(why) | Stop::TooLarge(why)) => End::Stuck(short(&why)),
@@ -300,10 +318,16 @@ impl Attempt<'_> {
         let path = format!("/invoke/{}/{handler}", self.run.workflow);
         let kind = format!("application/vnd.restate.invocation.v{}", self.site.deployment.protocol);
         let (mut connection, sent) = (endpoint.connection(), self.host.server.agreed_wall());
-        let response = self
-            .unless_aborted(endpoint.request((&connection, &signer), sent, (&path, &kind), self.headers(), Some(body)))
-            .await?;
-        let (parts, mut body) = response.map_err(Stop::Failed)?.into_parts();
+        let request = endpoint.request((&connection, &signer), sent, (&path, &kind), self.headers(), Some(body));
+        let response = tokio::select! {
+            biased;
+            response = self.unless_aborted(request) => match response {
+                Err(Stop::Failed(why)) => Err(why),
+                response => response?,
+            },
+            stop = self.until_withheld() => return Err(stop),
+        };
+        let (parts, mut body) = response.map_err(Stop::Undelivered)?.into_parts();
         match parts.headers.get(http::header::CONTENT_TYPE) {
             _ if !parts.status.is_success() => return Err(Stop::Failed(refusal(parts.status))),
             Some(found) if *found == *kind => {}
@@ -368,7 +392,25 @@ impl Attempt<'_> {
                 return Ok(done);
             }
             if self.site.is_replaced(&self.host.server.reader.shared_view()?.1, self.endpoint)? {
-                return Err(Stop::Failed("its worker is unreachable, or the instance has ended".into()));
+                return Err(Stop::Failed(
+                    "its worker is unreachable, or the instance is unhealthy or has ended".into(),
+                ));
+            }
+        }
+    }
+
+    /// Gives up a request that an instance on a suspect has not begun to answer. A deployment that does not stream
+    /// answers only at the end, so its silence shows nothing.
+    async fn until_withheld(&self) -> Stop {
+        if !self.site.deployment.is_streaming || self.site.deployment.job.is_empty() {
+            return std::future::pending().await;
+        }
+        loop {
+            self.host.server.io.clock.sleep(RESPONSE_POLL).await;
+            match self.host.server.reader.shared_view().and_then(|view| self.site.is_withheld(&view.1, self.endpoint)) {
+                Ok(false) => {}
+                Ok(true) => return Stop::Failed("neither the instance nor its worker answers".into()),
+                Err(fault) => return fault.into(),
             }
         }
     }

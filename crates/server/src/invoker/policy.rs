@@ -46,7 +46,7 @@ pub(super) fn next_attempt(run: &Run, handler: &DurableHandler, has_progressed: 
     let first = Duration::from_millis(handler.retry_first_ms.unwrap_or(RETRY_FIRST_MS));
     let cap = Duration::from_millis(handler.retry_most_ms.unwrap_or(RETRY_MOST_MS));
     let pause_ms = Backoff::new(first, cap).nth_by(factor, before).as_millis() as u64;
-    End::Failed(Failure { why, pause_ms, is_unsent: false })
+    End::Failed(Failure { why, pause_ms, ..Failure::default() })
 }
 
 /// The end of an attempt whose SDK has reported an error.
@@ -57,7 +57,7 @@ pub(super) fn on_error(run: &Run, handler: &DurableHandler, has_progressed: bool
         (Behavior::Pause, _) => End::Stuck(why),
         (Behavior::Fail, _) => End::Result(object::failure(error.code.max(1), &error.message)),
         // The SDK counts the attempts of a step that has its own policy.
-        (Behavior::Retry, Some(pause_ms)) => End::Failed(Failure { why, pause_ms, is_unsent: false }),
+        (Behavior::Retry, Some(pause_ms)) => End::Failed(Failure { why, pause_ms, ..Failure::default() }),
         (Behavior::Retry, None) => next_attempt(run, handler, has_progressed, why),
     }
 }

@@ -31,6 +31,8 @@ struct Endpoints {
     all: Vec<Arc<Endpoint>>,
     /// The URLs at which attempts may go on.
     running: Vec<String>,
+    /// Those of them whose workers are suspects.
+    withheld: Vec<String>,
     /// The job's count of changes when they were read.
     changes: Option<u64>,
 }
@@ -52,16 +54,27 @@ impl Site {
         }
     }
 
-    /// Where an attempt goes. Consecutive numbers take the instances in turn; `None` if a job has none.
+    /// Where an attempt goes. Consecutive numbers take the instances in turn; `None` if a job has none. One that this
+    /// member has just failed to reach is taken only if all are such.
     pub(super) fn endpoint(&self, rows: &impl Read, number: u64) -> Result<Option<Arc<Endpoint>>, Fault> {
         let known = self.refresh(rows)?;
-        Ok(number.checked_rem(known.all.len() as u64).map(|at| known.all[at as usize].clone()))
+        let mut choice = Vec::from_iter(known.all.iter().filter(|it| !it.is_unreachable()));
+        if choice.is_empty() {
+            choice.extend(&known.all);
+        }
+        Ok(number.checked_rem(choice.len() as u64).map(|at| choice[at as usize].clone()))
     }
 
-    /// Whether a job's instance is lost, and another can take its calls. A frozen one keeps its connections open.
+    /// Whether a job's instance is lost or unhealthy, and another can take its calls. A frozen one keeps its connections open.
     pub(super) fn is_replaced(&self, rows: &impl Read, endpoint: &Endpoint) -> Result<bool, Fault> {
         let known = self.refresh(rows)?;
         Ok(!self.deployment.job.is_empty() && !known.all.is_empty() && !known.running.contains(&endpoint.url))
+    }
+
+    /// Whether a job's instance is on a suspect, and others get the new calls.
+    pub(super) fn is_withheld(&self, rows: &impl Read, endpoint: &Endpoint) -> Result<bool, Fault> {
+        let known = self.refresh(rows)?;
+        Ok(known.withheld.contains(&endpoint.url) && known.all.iter().all(|other| other.url != endpoint.url))
     }
 
     fn refresh(&self, rows: &impl Read) -> Result<MutexGuard<'_, Endpoints>, Fault> {
@@ -74,7 +87,8 @@ impl Site {
                     open.unwrap_or_else(|| Arc::new(Endpoint::new(&self.io, url, self.deployment.is_http1)))
                 };
                 let all = jobs::urls(rows, &self.deployment)?.iter().map(endpoint).collect();
-                *known = Endpoints { all, running: jobs::running_urls(rows, &self.deployment)?, changes };
+                let running = jobs::running_urls(rows, &self.deployment)?;
+                *known = Endpoints { all, running, withheld: jobs::withheld_urls(rows, &self.deployment)?, changes };
             }
         }
         Ok(known)

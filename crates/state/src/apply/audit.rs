@@ -136,7 +136,11 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         Kind::ChangeRestore(it) if it.verb() != v1::change_restore::Verb::Finish => {
             entry(&format!("restore {}", words(it.verb().as_str_name(), "VERB_")), &it.owner, "")
         }
-        Kind::ScheduleBackup(_) | Kind::ChangeRestore(_) | Kind::ReportReturn(_) | Kind::PutOrder(_) => {
+        Kind::ScheduleBackup(_)
+        | Kind::ChangeRestore(_)
+        | Kind::ReportReturn(_)
+        | Kind::PutOrder(_)
+        | Kind::SetSuspicions(_) => {
             return Ok(None);
         }
         Kind::DeleteVolume(delete) => entry("volume delete", &delete.name, ""),

@@ -36,6 +36,7 @@ mod save;
 pub(crate) mod secret;
 pub(crate) mod service;
 pub(crate) mod session;
+pub(crate) mod suspicion;
 pub(crate) mod task;
 pub(crate) mod tuple;
 pub(crate) mod upgrade;

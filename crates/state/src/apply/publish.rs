@@ -4,7 +4,7 @@
 use cairn_model::error::{Fault, Reject};
 use cairn_model::proto::v1::{Job, JobSpec, Task};
 use cairn_model::rules::format;
-use cairn_model::rules::publish::{DNS, TRAEFIK, prefix};
+use cairn_model::rules::publish::{DNS, TRAEFIK, is_withheld, prefix};
 
 use crate::apply::{Apply, kv};
 use crate::rows::publish::{
@@ -49,8 +49,10 @@ pub(crate) fn sync<'a>(
     tasks: impl Iterator<Item = &'a Task>,
     others: u64,
 ) -> Result<bool, Fault> {
-    let address = best(&apply.head, job, tasks).map(|task| address(&apply.rows, task)).transpose()?.flatten();
-    let mut keys = keys(spec, place, address.as_ref(), others > 0);
+    let best = best(&apply.head, job, tasks);
+    let address = best.map(|task| address(&apply.rows, task)).transpose()?.flatten();
+    let is_withheld = others > 0 && best.is_some_and(is_withheld);
+    let mut keys = keys(spec, place, address.as_ref().filter(|_| !is_withheld), others > 0);
     if apply.has(format::ROUTES)
         && let Some(service) = spec.service.as_ref().filter(|_| kinds(spec).contains(&TRAEFIK))
     {

@@ -15,8 +15,8 @@ use crate::apply::session::{self, Begin};
 use crate::apply::workflow::{self, object};
 use crate::apply::{
     self, Apply, access, actor, alarm, assign, audit, auth, calendar, damage, disconnect, event, executor, host_path,
-    job, kv, lease, network, newer_fields, project, repair, restore, route, secret, service, task, tuple, upgrade,
-    volume, worker,
+    job, kv, lease, network, newer_fields, project, repair, restore, route, secret, service, suspicion, task, tuple,
+    upgrade, volume, worker,
 };
 use crate::command::{is_put_off, refusal, shorten_refusal};
 use crate::rows::credential;
@@ -220,6 +220,7 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
         command::Kind::DecideCopy(decide) => answer(volume::decide(apply, decide)?, reply::Kind::DecideCopy),
         command::Kind::ChangeNetwork(change) => answer(network::change(apply, change)?, reply::Kind::ChangeNetwork),
         command::Kind::PutProject(it) => answer(project::put(apply, it)?, reply::Kind::PutProject),
+        command::Kind::SetSuspicions(it) => Ok(reply::Kind::SetSuspicions(suspicion::set(apply, it)?)),
         command::Kind::AllowPath(it) => answer(host_path::allow(apply, it)?, reply::Kind::AllowPath),
         command::Kind::ChangeRoutes(it) => answer(route::change(apply, user, it)?, reply::Kind::ChangeRoutes),
         command::Kind::PutOrder(it) => answer(route::put_order(apply, it)?, reply::Kind::PutOrder),

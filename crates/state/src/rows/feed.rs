@@ -25,7 +25,7 @@ pub(crate) enum Change {
     /// Something else that a worker is told: its epoch, its volumes' orders, or that its credential is revoked.
     Orders(NodeId),
     Volume,
-    /// A user has put or steered a service.
+    /// A user has put or steered a service, or a worker's instances may have to give up their addresses.
     Service,
 }
 

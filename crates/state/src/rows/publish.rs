@@ -10,7 +10,7 @@ use cairn_model::rules::format;
 use cairn_model::rules::kv::NoAnswer;
 pub(crate) use cairn_model::rules::publish::prefix;
 use cairn_model::rules::publish::{DNS, TRAEFIK};
-pub use cairn_model::rules::publish::{healthy_places, is_fit};
+pub use cairn_model::rules::publish::{healthy_places, is_fit, is_withheld};
 use cairn_model::rules::service::has_old_files;
 use cairn_model::table::Read;
 
@@ -136,7 +136,7 @@ pub fn is_intact<'a>(
     places: impl Iterator<Item = impl Iterator<Item = &'a Task>>,
 ) -> Result<bool, Fault> {
     let store = Store::of(head, rows);
-    for task in places.filter_map(|tasks| best(head, job, tasks)) {
+    for task in places.filter_map(|tasks| best(head, job, tasks)).filter(|task| !is_withheld(task)) {
         let (Some(address), Some(instance)) = (address(rows, task)?, &task.instance) else { continue };
         for (key, value) in keys(spec, instance.place, Some(&address), false) {
             let is_right = |row: &KeyValue| Some(&row.value) == value.as_ref() && row.lease == 0;

@@ -18,7 +18,7 @@ use super::homes::Homes;
 use super::place::{Progress, fence};
 use super::prepare::Preparations;
 use super::view::{Seen, ServiceView, Version};
-use super::{Condition, rebalance};
+use super::{Condition, rebalance, suspects};
 
 /// How often an unsettled service is reconsidered. Free capacity and missing keys can appear without any change to the
 /// job.
@@ -41,6 +41,7 @@ pub(super) fn decide(view: &ServiceView<'_>) -> Result<(ChangeInstances, Cluster
         halted: None,
     };
     view.instances.iter().for_each(|seen| decision.tend(seen));
+    suspects::decide(view, &mut decision.change);
     if view.phase != Phase::Stopped {
         decision.reconcile()?;
     } else {

@@ -14,6 +14,7 @@
 //! | `fit` | whether and where a successor can run |
 //! | `homes` | which instances return to the workers that had their fixed ports |
 //! | `prepare` | which workers fetch a package before an instance is stopped |
+//! | `suspects` | which instances leave their connections to the others, because their workers may be gone |
 //! | `rebalance` | which instances move to a better worker |
 
 mod decide;
@@ -24,6 +25,7 @@ mod homes;
 mod place;
 mod prepare;
 mod rebalance;
+mod suspects;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,6 +111,7 @@ fn condition(worker: &Worker, is_member: bool, now: ClusterTime, is_reconnecting
 struct Standing {
     condition: Condition,
     is_available: bool,
+    is_suspect: bool,
     moves_volumes: bool,
     /// A hash of its capacity and features.
     offer: u64,
@@ -203,6 +206,7 @@ fn changed_workers(cluster: &Cluster<'_>, known: &mut BTreeMap<u64, Standing>) -
         let standing = Standing {
             condition,
             is_available: worker::is_available(worker, cluster.now),
+            is_suspect: suspects::may_be_gone(worker),
             moves_volumes: worker.drain_id > 0,
             offer,
         };

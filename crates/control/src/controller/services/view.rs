@@ -245,7 +245,8 @@ impl<'a> ServiceView<'a> {
         let Cluster { rows, now, .. } = *self.cluster;
         for name in template::restarted_by(self.spec) {
             let Some(other) = job::find(rows, &name)?.filter(|other| other.published_ms > 0) else { continue };
-            let is_short = other.published < service::wanted(&other, &job::spec(rows, &other)?).into();
+            let is_short = other.published < service::wanted(&other, &job::spec(rows, &other)?).into()
+                || service::outline(rows, &name)?.iter().any(cairn_state::publish::is_withheld);
             if now < ClusterTime(other.published_ms) + if is_short { DEPENDENCY_PATIENCE } else { RENDERING } {
                 return Ok(true);
             }

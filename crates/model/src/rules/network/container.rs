@@ -24,7 +24,7 @@ pub fn of(task: &Task) -> Option<&ContainerNetwork> {
 /// How suited a task's attempt is to take its service's connections.
 pub fn standing(task: &Task) -> Standing {
     match &task.instance {
-        Some(_) if publish::is_fit(task) => Standing::Serving,
+        Some(_) if publish::is_fit(task) && !publish::is_withheld(task) => Standing::Serving,
         Some(instance) if instance.healthy && !task::is_ending(task) => Standing::Fallback,
         _ => Standing::None,
     }

@@ -43,10 +43,22 @@ impl v1::runs_server::Runs for RunsService {
         let user = Caller::of(&request).user.to_string();
         let FollowRequest { host, after } = request.into_inner();
         let (server, sent) = (self.server.clone(), BTreeMap::new());
-        let following =
-            Following { server, host, user, after, seen: Index(0), confirmed: None, sent, _entered: entered };
-        let replies =
-            stream::try_unfold(following, |mut it| async move { it.next().await.map(|reply| Some((reply, it))) });
+        let following = Following {
+            server,
+            host,
+            user,
+            after,
+            seen: Index(0),
+            confirmed: None,
+            sent,
+            is_served: false,
+            _entered: entered,
+        };
+        let replies = stream::try_unfold(following, |mut it| async move {
+            let next = it.next().await;
+            it.is_served = next.is_ok();
+            next.map(|reply| Some((reply, it)))
+        });
         Ok(Response::new(Box::pin(replies)))
     }
 }
@@ -64,7 +76,18 @@ struct Following {
     confirmed: Option<Monotonic>,
     /// By run number: the fencing token, and the journal position sent under it.
     sent: BTreeMap<u64, (u64, u64)>,
+    /// The last reply was no error, so only the host ends this stream.
+    is_served: bool,
     _entered: Entered,
+}
+
+impl Drop for Following {
+    fn drop(&mut self) {
+        if self.is_served {
+            let peer = Some(v1::suspicion::Peer::Host(self.host));
+            self.server.suspicions.report(v1::Suspicion { peer, is_suspect: true, ..Default::default() });
+        }
+    }
 }
 
 impl Following {

@@ -48,8 +48,14 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstances) -> Res
         sometimes!("the instances of a job had changed before the leader's decision was applied");
         return Ok(false);
     };
+    let has_suspects = apply.has(cairn_model::rules::format::SUSPICION);
     for id in &change.silence {
         silence(apply, TaskId(*id))?;
+    }
+    for (ids, is_withheld) in [(&change.withhold, true), (&change.offer, false)] {
+        for id in ids.iter().filter(|_| has_suspects) {
+            set_withheld(apply, TaskId(*id), is_withheld)?;
+        }
     }
     for id in &change.lose {
         task::lose(apply, TaskId(*id), frozen::task::lost_with_worker(apply.head.format))?;
@@ -141,6 +147,19 @@ fn silence(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
     event::note_instance(apply, &task, EventDetail::InstanceUnreachable { instance: name(&task), worker: title })?;
     write(apply, &task)?;
     worker::note_silent(apply, NodeId(worker))
+}
+
+fn set_withheld(apply: &mut Apply<'_>, id: TaskId, is_withheld: bool) -> Result<(), Fault> {
+    let Some(mut task) = rows::task::find(&apply.rows, id)? else { return Ok(()) };
+    let Some(instance) = task.instance.as_mut() else { return Ok(()) };
+    sometimes!(is_withheld, "an instance on a suspect gave up its address");
+    instance.is_withheld = is_withheld;
+    write(apply, &task)?;
+    // Services that restart for a changed template wait a while after this time.
+    match job::find(&apply.rows, &task.job)? {
+        Some(job) => save::job(apply, &Job { published_ms: apply.head.cluster_time_ms, ..job }),
+        None => Ok(()),
+    }
 }
 
 fn retire(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {

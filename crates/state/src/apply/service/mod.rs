@@ -204,6 +204,7 @@ pub(crate) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Ex
     instance.templates = None;
     instance.health_since_ms = 0;
     instance.restart_wanted = false;
+    instance.is_withheld = false;
     let instance = name(task);
     let worker = event::worker_title(apply, NodeId(worker))?;
     let exit = ExitFacts::of(exit);

@@ -2,11 +2,13 @@
 //! runs are reassigned without waiting for the host to exit: its later records carry a stale fencing token.
 
 use cairn_model::error::{Fault, Reject};
-use cairn_model::limits::{HOST_LEASE, RUN_HOSTS_MAX, TURN_RUNS_MAX, WORKFLOWS_MAX};
+use cairn_model::ids::{Index, NodeId};
+use cairn_model::limits::{HOST_LEASE, HOST_RENEWAL, RUN_HOSTS_MAX, SUSPICION_SILENCE, TURN_RUNS_MAX, WORKFLOWS_MAX};
 use cairn_model::proto::v1::{KeepHost, KeepHostReply, Run, RunHost, RunState, Served};
 use cairn_model::rules::format;
 use cairn_model::rules::workflow::{self, PROTOCOL};
 use cairn_model::table::Read;
+use cairn_model::time::ClusterTime;
 
 use super::run::{self, is_durable, put, take_listed};
 use super::{object, quarantine, settings};
@@ -16,9 +18,16 @@ use crate::rows::namespace::store;
 use crate::rows::workflow::host::{find, is_served, listed_for, served_row, versions};
 use crate::rows::workflow::served_by;
 use crate::rows::{self, calendar};
-use crate::schema::{RUN_HOSTS, RUNS_HOSTED, SERVED_VERSIONS, SERVING_HOSTS, ServedKey, WorkflowVersion};
+use crate::schema::{
+    HostedKey, RUN_HOSTS, RUNS, RUNS_HOSTED, SERVED_VERSIONS, SERVING_HOSTS, ServedKey, WorkflowVersion,
+};
 use crate::storage::OwnedRow;
 use crate::wording::frozen;
+
+/// The suspects that one assignment passes over. If more are late, the cluster itself is most likely slow.
+const SUSPECTS_PASSED_MAX: usize = 8;
+/// How many of the latest changes of runs are searched for calls that a suspect has not seen. Others wait for its lease.
+const RECENT_CHANGES: u64 = 4_096;
 
 /// The version that a new run gets: the newest that a live host serves, or else the newest that any ever served.
 pub(super) fn newest(apply: &Apply<'_>, workflow: &str) -> Result<Option<u32>, Fault> {
@@ -38,6 +47,11 @@ pub(super) fn newest(apply: &Apply<'_>, workflow: &str) -> Result<Option<u32>, F
 
 /// Assigns a run, round-robin, to a workflow host that serves its version and speaks its protocol, if there is one.
 pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    place_avoiding(apply, run, 0)
+}
+
+/// Like [`place`], but suspects and the host `avoided` come last.
+pub(super) fn place_avoiding(apply: &mut Apply<'_>, run: &mut Run, avoided: u64) -> Result<(), Fault> {
     run.host = 0;
     run.blocked.clear();
     let version = served_by(run);
@@ -45,7 +59,7 @@ pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     let Some(mut served) = slot.get(&apply.rows)?.filter(|row| row.hosts > 0) else { return Ok(()) };
     let after = |host| SERVING_HOSTS.under(version).after(ServedKey { version, host }).first(&apply.rows);
     let mut next = None;
-    // A released host gets a run with large values only if there is no other, and then reports it as stuck.
+    let mut suspects = Vec::new();
     for _ in 0..served.hosts {
         next = after(served.last)?;
         if next.is_none() {
@@ -56,9 +70,20 @@ pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
             Some(row) => row.key()?.host,
             None => 0,
         };
-        if !run.has_large_values || find(&apply.rows, served.last)?.is_some_and(|host| host.has_large_limits) {
+        // A released host gets a run with large values only if there is no other, and then reports it as stuck.
+        if run.has_large_values && !find(&apply.rows, served.last)?.is_some_and(|host| host.has_large_limits) {
+            continue;
+        }
+        let has_choice = served.hosts > 1 && apply.has(format::SUSPICION) && suspects.len() < SUSPECTS_PASSED_MAX;
+        if !has_choice || served.last != avoided && !is_suspect(apply, served.last)? {
+            suspects.clear();
             break;
         }
+        suspects.push((served.last, next.take()));
+    }
+    // All hosts are suspects. The first keeps the round going.
+    if let Some(first) = suspects.into_iter().next() {
+        (served.last, next) = first;
     }
     let Some(OwnedRow { value: protocol, .. }) = next else { return Ok(()) };
     run.host = served.last;
@@ -69,9 +94,48 @@ pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
             && !rows::workflow::object::is_deployed(run)
             && find(&apply.rows, run.host)?.is_some_and(|host| host.has_large_limits);
     }
+    if apply.has(format::SUSPICION) && rows::workflow::object::is_deployed(run) {
+        run.placed_index = apply.head.applied_index + 1;
+    }
     fence(apply, run);
 
     slot.put(&mut apply.rows, &served)
+}
+
+/// Whether a host may be gone: its server is a suspect, its stream has closed, or its renewal is late.
+fn is_suspect(apply: &Apply<'_>, id: u64) -> Result<bool, Fault> {
+    let Some(host) = find(&apply.rows, id)? else { return Ok(false) };
+    let is_late =
+        ClusterTime(apply.head.cluster_time_ms) > ClusterTime(host.renewed_ms) + HOST_RENEWAL + SUSPICION_SILENCE;
+    Ok(is_late || host.is_suspect || apply.head.suspect_servers.contains(&host.member))
+}
+
+/// Notes that a host's stream has closed.
+pub(crate) fn suspect_host(apply: &mut Apply<'_>, id: u64, is_suspect: bool) -> Result<(), Fault> {
+    match find(&apply.rows, id)? {
+        Some(host) => write(apply, &RunHost { is_suspect, ..host }),
+        None => Ok(()),
+    }
+}
+
+/// Gives other invokers the calls that a server cannot have begun, because they were assigned to it after `last_index`.
+pub(crate) fn reassign_unseen(apply: &mut Apply<'_>, server: NodeId, last_index: Index) -> Result<(), Fault> {
+    let mut hosts = RUN_HOSTS.all().values(&apply.rows)?;
+    hosts.retain(|host| host.member == server.0 && server.0 > 0 && !host.gone);
+    for RunHost { id, .. } in hosts {
+        let recent = HostedKey { host: id, change: apply.head.run_changes.saturating_sub(RECENT_CHANGES) };
+        for row in RUNS_HOSTED.under(id).after(recent).take(&apply.rows, TURN_RUNS_MAX)? {
+            let is_unseen = |run: Run| run.placed_index > last_index.0 && run.state() == RunState::Running;
+            if !RUNS.get(&apply.rows, &row.value)?.is_some_and(is_unseen) {
+                continue;
+            }
+            let Some(mut run) = take_listed(apply, &row)? else { continue };
+            sometimes!("a call left a suspect that had not heard of it");
+            place(apply, &mut run)?;
+            put(apply, &mut run)?;
+        }
+    }
+    Ok(())
 }
 
 /// Gives a run a new fencing token, which makes its host load it again.
@@ -133,7 +197,7 @@ fn renew(apply: &mut Apply<'_>, mut host: RunHost, protocol: u32) -> Result<Resu
         host.protocol = protocol;
         set_listed(apply, &host, true)?;
     }
-    write(apply, &RunHost { renewed_ms: apply.head.cluster_time_ms, ..host }).map(Ok)
+    write(apply, &RunHost { renewed_ms: apply.head.cluster_time_ms, is_suspect: false, ..host }).map(Ok)
 }
 
 fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -> Result<Result<(), Reject>, Fault> {

@@ -50,7 +50,7 @@ mod turn;
 pub(crate) use self::cancel::cancel_for_job;
 pub(crate) use self::change::{change, start_for_job};
 pub(crate) use self::effect::on_task_ended;
-pub(crate) use self::host::keep_host;
+pub(crate) use self::host::{keep_host, reassign_unseen, suspect_host};
 pub(crate) use self::record::record;
 pub(crate) use self::settings::{configure, count_all_stuck, migrate};
 pub(crate) use self::turn::turn;

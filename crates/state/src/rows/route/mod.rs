@@ -116,7 +116,10 @@ fn http_check<'a>(task: &'a Task, port: &Port) -> Option<(&'a str, u64)> {
 pub fn table(head: &Head, rows: &impl Read) -> Result<RoutingTable, Fault> {
     let mut routes = Vec::new();
     for claims in claims(rows)?.chunk_by(|one, other| one.job == other.job) {
-        let tasks = published(head, rows, &claims[0].job)?;
+        let mut tasks = published(head, rows, &claims[0].job)?;
+        if !tasks.iter().all(publish::is_withheld) {
+            tasks.retain(|task| !publish::is_withheld(task));
+        }
         for claim in claims {
             let mut target = RouteTarget { claim: Some(claim.clone()), ..RouteTarget::default() };
             let mut checks = Vec::new();

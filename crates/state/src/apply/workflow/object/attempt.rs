@@ -223,6 +223,10 @@ fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End)
         End::Failed(failure) => {
             invocation(run).failures += u32::from(!failure.is_unsent);
             run.trouble = short(&failure.why);
+            if failure.is_undelivered && apply.has(cairn_model::rules::format::SUSPICION) {
+                sometimes!("a call left a member that could not deliver it");
+                host::place_avoiding(apply, run, run.host)?;
+            }
             rest(apply, run, Some(failure.pause_ms))?;
             note_wait(apply, run, frozen::noun::NEXT_ATTEMPT);
             // The handler may have failed before it heard of a cancellation, which must not wait out the pause.

@@ -39,13 +39,28 @@ pub fn urls(rows: &impl Read, of: &Deployment) -> Result<Vec<String>, Fault> {
     if chosen.is_empty() || program_at(rows, &job, job.version)? != entry.program {
         chosen.extend(retired);
     }
+    if !chosen.iter().all(publish::is_withheld) {
+        chosen.retain(|task| !publish::is_withheld(task));
+    }
     chosen.iter().filter_map(|task| publish::url(rows, task, &of.port).transpose()).collect()
 }
 
-/// The instances of a deployment's job that are known to run, also those that are unhealthy or stopping.
+/// The instances of a deployment's job at which calls may go on. One that is stopping may fail its health check while it
+/// finishes them.
 pub fn running_urls(rows: &impl Read, of: &Deployment) -> Result<Vec<String>, Fault> {
+    let may_go_on =
+        |task: &Task| task.instance.as_ref().is_some_and(|it| !it.silent && (it.healthy || task.stop_wanted));
+    urls_of(rows, of, may_go_on)
+}
+
+/// The instances of a deployment's job that leave their calls to others, because their workers are suspects.
+pub fn withheld_urls(rows: &impl Read, of: &Deployment) -> Result<Vec<String>, Fault> {
+    urls_of(rows, of, publish::is_withheld)
+}
+
+fn urls_of(rows: &impl Read, of: &Deployment, is_wanted: fn(&Task) -> bool) -> Result<Vec<String>, Fault> {
     let mut instances = service::outline(rows, &of.job)?;
-    instances.retain(|task| task.instance.as_ref().is_some_and(|it| !it.silent));
+    instances.retain(is_wanted);
     instances.iter().filter_map(|task| publish::url(rows, task, &of.port).transpose()).collect()
 }
 

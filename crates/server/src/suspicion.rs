@@ -1,0 +1,194 @@
+//! Finds the peers that may be gone, in the traffic that they send anyway, and reports them to the log.
+//!
+//! | peer | who watches it | evidence |
+//! |---|---|---|
+//! | a server's invoker | the leader | it does not answer heartbeats, or its log does not advance |
+//! | a server's worker | the leader | it does not answer heartbeats |
+//! | a worker-only node | the server with its stream | the stream closes, or a poll is overdue |
+//! | a workflow host | the server with its stream | the stream closes; apply sees a late renewal by itself |
+//!
+//! A report only steers new work, so a wrong or lost one costs time and no safety.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use cairn_model::consensus::{Role, Status};
+use cairn_model::error::Fault;
+use cairn_model::ids::{Index, NodeId, Term};
+use cairn_model::limits::{ELECTION_TIMEOUT, SUSPICION_SILENCE, SUSPICIONS_MAX, TICK, WATCH_PATIENCE};
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::suspicion::Peer;
+use cairn_model::proto::v1::{SetSuspicions, Suspicion};
+use cairn_model::rules::format;
+use cairn_model::time::Monotonic;
+use cairn_state::worker;
+use cairn_worker::Desired;
+
+use crate::Server;
+
+/// How long a server stays a suspect after its log has stalled. Otherwise a slow disk would change that with each entry.
+const STALL_MEMORY: Duration = Duration::from_secs(5);
+
+/// The reports that wait for the next command.
+#[derive(Default)]
+pub struct Suspicions {
+    queue: Mutex<Vec<Suspicion>>,
+}
+
+impl Suspicions {
+    /// Queues a report, in place of an earlier one about that peer. It is dropped if a whole command's worth waits.
+    pub fn report(&self, suspicion: Suspicion) {
+        let mut queue = self.lock();
+        queue.retain(|earlier| earlier.peer != suspicion.peer);
+        if queue.len() < SUSPICIONS_MAX {
+            queue.push(suspicion);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Suspicion>> {
+        self.queue.lock().expect("no code panics while it holds the suspicions")
+    }
+}
+
+/// Watches the servers while this one leads, and proposes all reports. A cluster with a longer election timeout
+/// expects longer silences.
+///
+/// # Errors
+/// The database failed.
+pub async fn run(server: Arc<Server>, election_timeout: Duration) -> Result<(), Fault> {
+    let clock = &server.io.clock;
+    let silence = SUSPICION_SILENCE * election_timeout.max(ELECTION_TIMEOUT).as_millis() as u32
+        / ELECTION_TIMEOUT.as_millis() as u32;
+    let mut servers = Servers { silence, ..Servers::default() };
+    loop {
+        clock.sleep(TICK).await;
+        let status = server.raft.status();
+        let now = clock.now();
+        let heard_at = |id| if id == status.id { Some(now) } else { server.raft.heard_at(id) };
+        let suspects = servers.find_suspects(&status, server.raft.persisted(), heard_at, now);
+        let mut suspicions = std::mem::take(&mut *server.suspicions.lock());
+        if suspicions.is_empty() && (status.role != Role::Leader || suspects.is_empty() && servers.is_settled) {
+            continue;
+        }
+        let view = server.reader.shared_view()?;
+        let has_format = view.0.format >= format::SUSPICION;
+        // A new leader's state may lack the last reports of the old one.
+        if status.role == Role::Leader && view.0.applied_term == status.term.0 {
+            let mut changes = invoker_changes(&view.0.suspect_servers, &suspects);
+            // A new leader has not watched for long enough to tell that a log advances.
+            let is_new = servers.leadership.is_some_and(|(_, began)| now < began + 2 * silence);
+            changes.retain(|change| change.is_suspect || !is_new);
+            for id in status.matched.keys().chain([&server.identity.id]) {
+                let is_suspect = suspects.get(id).is_some_and(|suspect| suspect.is_silent);
+                if let Some(row) = worker::find(&view.1, *id)?.filter(|row| row.is_suspect != is_suspect) {
+                    let peer = Some(Peer::Worker(id.0));
+                    changes.push(Suspicion { peer, is_suspect, renewed_ms: row.renewed_ms, last_index: 0 });
+                }
+            }
+            servers.is_settled = changes.is_empty() && suspects.is_empty() && !is_new;
+            suspicions.splice(0..0, changes);
+        }
+        drop(view);
+        if has_format && !suspicions.is_empty() {
+            let command = Kind::SetSuspicions(SetSuspicions { suspicions });
+            if let Err(refusal) = Desired::execute(&*server, command, WATCH_PATIENCE).await {
+                tracing::debug!(?refusal, "suspicions were not stored");
+            }
+        }
+    }
+}
+
+/// The reports that turn the stored suspects into these.
+fn invoker_changes(stored: &[u64], suspects: &BTreeMap<NodeId, Suspect>) -> Vec<Suspicion> {
+    let of = |id: u64| Suspicion { peer: Some(Peer::Server(id)), ..Suspicion::default() };
+    let cleared = stored.iter().filter(|id| !suspects.contains_key(&NodeId(**id))).map(|id| of(*id));
+    let new = suspects.iter().filter(|(id, _)| !stored.contains(&id.0));
+    cleared.chain(new.map(|(id, it)| Suspicion { is_suspect: true, last_index: it.last.0, ..of(id.0) })).collect()
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Suspect {
+    /// The last entry that it may have.
+    last: Index,
+    /// Otherwise only its log has stalled, and its instances serve on.
+    is_silent: bool,
+}
+
+/// How a server's log advances.
+struct Log {
+    matched: Index,
+    /// When it last advanced, or lacked nothing.
+    advanced_at: Monotonic,
+    /// It has stalled, and is a suspect until then.
+    stalled_until: Monotonic,
+}
+
+/// What a leader knows of the servers.
+#[derive(Default)]
+struct Servers {
+    silence: Duration,
+    /// The last leader other than this server.
+    predecessor: Option<NodeId>,
+    /// This server's last index before it led. A lost predecessor may have had that entry, and no later one.
+    inherited: Index,
+    /// The term in which this server leads, and when it noticed that.
+    leadership: Option<(Term, Monotonic)>,
+    logs: BTreeMap<NodeId, Log>,
+    /// Those that looked suspect at the previous tick. One tick proves nothing: this server may have been paused, and
+    /// not have read their frames yet.
+    doubted: BTreeSet<NodeId>,
+    /// The state lists no suspect.
+    is_settled: bool,
+}
+
+impl Servers {
+    /// They include the leader if its own log, which is durable up to `persisted`, lacks what the others have committed.
+    fn find_suspects(
+        &mut self,
+        status: &Status,
+        persisted: Index,
+        heard_at: impl Fn(NodeId) -> Option<Monotonic>,
+        now: Monotonic,
+    ) -> BTreeMap<NodeId, Suspect> {
+        if status.role != Role::Leader {
+            self.predecessor = status.leader.or(self.predecessor);
+            self.inherited = status.last;
+            return BTreeMap::new();
+        }
+        if self.leadership.is_none_or(|(term, _)| term != status.term) {
+            self.leadership = Some((status.term, now));
+            self.doubted = self.predecessor.into_iter().collect();
+            self.logs.clear();
+            self.is_settled = false;
+        }
+        let (_, began) = self.leadership.unwrap_or_default();
+        let doubted_before = std::mem::take(&mut self.doubted);
+        self.logs.retain(|id, _| *id == status.id || status.matched.contains_key(id));
+        let mut suspects = BTreeMap::new();
+        for (&id, &matched) in status.matched.iter().chain([(&status.id, &persisted)]) {
+            let log = self.logs.entry(id).or_insert(Log { matched, advanced_at: now, stalled_until: now });
+            // If the entries are not committed, the leader itself may be the slow one.
+            if matched != log.matched || matched >= status.commit {
+                log.matched = matched;
+                log.advanced_at = now;
+            }
+            // Followers do not talk to each other, so only the old leader's silence before this term means anything.
+            let heard = if Some(id) == self.predecessor { heard_at(id) } else { heard_at(id).max(Some(began)) };
+            let is_overdue = |since| now.since(since) + TICK >= self.silence;
+            let is_silent = is_overdue(heard.unwrap_or(began));
+            if is_silent || is_overdue(log.advanced_at) {
+                self.doubted.insert(id);
+            }
+            let is_confirmed = self.doubted.contains(&id) && doubted_before.contains(&id);
+            if is_confirmed && !is_silent {
+                log.stalled_until = now + STALL_MEMORY;
+            }
+            if is_confirmed || now < log.stalled_until {
+                let last = matched.max(self.inherited);
+                suspects.insert(id, Suspect { last, is_silent: is_silent && is_confirmed });
+            }
+        }
+        suspects
+    }
+}
