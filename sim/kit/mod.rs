@@ -27,6 +27,8 @@
 mod clocks;
 mod deploy;
 #[cfg(test)]
+mod failover;
+#[cfg(test)]
 mod floods;
 #[cfg(test)]
 mod healing;

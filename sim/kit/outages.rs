@@ -57,7 +57,7 @@ impl Simulation {
     }
 }
 
-fn endless() -> Option<TaskSpec> {
+pub(super) fn endless() -> Option<TaskSpec> {
     Some(TaskSpec { command: ["sim", "9000000", "0"].map(String::from).into(), ..TaskSpec::default() })
 }
 
