@@ -275,7 +275,10 @@ impl Run {
             let full = |status: &&Status| status.voters.len() == target && !status.joint && status.leader.is_some();
             watched.statuses.values().filter(full).count() >= target
         };
-        self.within("the cluster forms", RECOVERY_MAX, voters).await
+        // A server with the executor's first version must join before restarts upgrade the others, or it is refused.
+        let has_joined = |place| plan.is_late(place) || self.cluster.members[place].id().is_some();
+        let is_formed = || voters() && (!plan.has_executor || (0..plan.nodes).all(has_joined));
+        self.within("the cluster forms", RECOVERY_MAX, is_formed).await
     }
 
     /// Runs the loads while the faults of the plan happen, and waits for both.
