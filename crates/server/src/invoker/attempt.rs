@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use cairn_model::error::Fault;
-use cairn_model::limits::{OPERATIONS_MAX, TICK};
+use cairn_model::limits::{OPERATIONS_MAX, SUSPICION_SILENCE, TICK};
 use cairn_model::proto::restate as wire;
 
 use cairn_model::proto::restate::output;
@@ -37,6 +37,7 @@ use super::endpoint::{Endpoint, refusal, root_cause, their_time};
 use super::frame::{Decoder, Frame, kind};
 use super::journal::Journal;
 use super::policy::{self, next_attempt, short};
+use super::probe::Reach;
 use super::{Host, Site, awaited, built_in, commands, journal};
 
 /// The inactivity timeout while other runs are queued for the deployment.
@@ -165,7 +166,7 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
         return Ok(());
     };
     // Only a call without trouble is passed on untried, so the next member does try.
-    if endpoint.is_unreachable() && run.trouble.is_empty() && view.0.format >= format::SUSPICION {
+    if endpoint.probe.reach() == Reach::Unreachable && run.trouble.is_empty() && view.0.format >= format::SUSPICION {
         let why = format!("member {} does not reach {}", host.server.identity.id, endpoint.url);
         let end = Some(End::Failed(Failure { why, pause_ms: 0, is_unsent: true, is_undelivered: true }));
         drop(view);
@@ -325,7 +326,7 @@ impl Attempt<'_> {
                 Err(Stop::Failed(why)) => Err(why),
                 response => response?,
             },
-            stop = self.until_withheld() => return Err(stop),
+            stop = self.until_unanswered() => return Err(stop),
         };
         let (parts, mut body) = response.map_err(Stop::Undelivered)?.into_parts();
         match parts.headers.get(http::header::CONTENT_TYPE) {
@@ -399,18 +400,27 @@ impl Attempt<'_> {
         }
     }
 
-    /// Gives up a request that an instance on a suspect has not begun to answer. A deployment that does not stream
-    /// answers only at the end, so its silence shows nothing.
-    async fn until_withheld(&self) -> Stop {
-        if !self.site.deployment.is_streaming || self.site.deployment.job.is_empty() {
+    /// Gives up a request that has no response yet, if its instance is on a suspect, or this member gets no new connection
+    /// to it. A deployment that does not stream answers only at the end, so its silence shows nothing.
+    async fn until_unanswered(&self) -> Stop {
+        if !self.site.deployment.is_streaming {
             return std::future::pending().await;
         }
+        let (sent, probe) = (self.now(), &self.endpoint.probe);
+        let mut is_overdue = false;
         loop {
             self.host.server.io.clock.sleep(RESPONSE_POLL).await;
             match self.host.server.reader.shared_view().and_then(|view| self.site.is_withheld(&view.1, self.endpoint)) {
                 Ok(false) => {}
                 Ok(true) => return Stop::Failed("neither the instance nor its worker answers".into()),
                 Err(fault) => return fault.into(),
+            }
+            if !is_overdue && self.now() >= sent + SUSPICION_SILENCE {
+                is_overdue = true;
+                probe.doubt(Reach::Overdue);
+            }
+            if is_overdue && probe.is_cut_off_since(sent) {
+                return Stop::Undelivered("it neither answers nor accepts a connection".into());
             }
         }
     }

@@ -1,13 +1,11 @@
 //! Requests to a deployment: its URL, its connections, and the signature by which it knows this cluster.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use cairn_model::io::{Channel, Io, TaskHandle};
+use cairn_model::io::{Channel, Io};
 use cairn_model::limits::URL_BYTES_MAX;
 use cairn_model::proto::v1::Head;
 use cairn_model::time::WallTime;
@@ -18,15 +16,13 @@ use serde_json::json;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
+use super::probe::{Probe, Reach};
+
 /// Streams on one channel, which share a flow-control window. The channel itself respects a server's lower limit.
 const STREAMS_MAX: usize = 64;
 /// How far a deployment's clock may differ, in seconds.
 const SKEW: u64 = 60;
 const TOKENS_MAX: usize = 1_000;
-/// The least time between two probes of an unreachable endpoint.
-const PROBE_PERIOD: Duration = Duration::from_secs(1);
-/// How long a probe waits for its response.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The cluster's Ed25519 key, which follows from the key that signs its tokens.
 pub struct Signer {
@@ -86,10 +82,7 @@ pub(super) struct Endpoint {
     pub(super) is_http1: bool,
     io: Io,
     connections: Mutex<Vec<Arc<Channel>>>,
-    /// This member's last request has got no response.
-    is_unreachable: Arc<AtomicBool>,
-    /// The last probe, and whether another may begin.
-    probe: Mutex<Option<(TaskHandle, Arc<AtomicBool>)>>,
+    pub(super) probe: Probe,
 }
 
 /// One request's use of a connection.
@@ -111,39 +104,8 @@ impl Drop for Connection<'_> {
 
 impl Endpoint {
     pub(super) fn new(io: &Io, url: &str, is_http1: bool) -> Self {
-        let (connections, is_unreachable, probe) = Default::default();
-        Self { url: url.into(), is_http1, io: io.clone(), connections, is_unreachable, probe }
-    }
-
-    /// Whether this member's last request has got no response. If so, a probe finds out whether that still holds, so that
-    /// no call has to.
-    pub(super) fn is_unreachable(&self) -> bool {
-        if !self.is_unreachable.load(Relaxed) {
-            return false;
-        }
-        let mut probe = self.probe.lock().expect("no code panics while it holds the probe");
-        if probe.as_ref().is_none_or(|(_, has_ended)| has_ended.load(Relaxed)) {
-            let has_ended = Arc::<AtomicBool>::default();
-            *probe = Some((self.start_probe(has_ended.clone()), has_ended));
-        }
-        true
-    }
-
-    /// Any response will do, whatever its status.
-    fn start_probe(&self, has_ended: Arc<AtomicBool>) -> TaskHandle {
-        let channel = self.io.network.connect_url(&self.url.parse().unwrap_or_default(), self.is_http1);
-        let request = Request::get(format!("{}/health", self.url)).body(Body::empty());
-        let (clock, is_unreachable) = (self.io.clock.clone(), self.is_unreachable.clone());
-        let probe = async move {
-            if let Ok(request) = request
-                && matches!(clock.timeout(PROBE_TIMEOUT, channel.oneshot(request)).await, Ok(Ok(_)))
-            {
-                is_unreachable.store(false, Relaxed);
-            }
-            clock.sleep(PROBE_PERIOD).await;
-            has_ended.store(true, Relaxed);
-        };
-        self.io.spawn.spawn("probe", Box::pin(probe))
+        let probe = Probe::new(io, url, is_http1);
+        Self { url: url.into(), is_http1, io: io.clone(), connections: Mutex::default(), probe }
     }
 
     /// A connection with a free stream, which is taken until the result is dropped.
@@ -184,7 +146,10 @@ impl Endpoint {
         let mut request = request.map_err(|error| error.to_string())?;
         request.headers_mut().extend(headers);
         let response = Channel::clone(&connection.channel).oneshot(request).await;
-        self.is_unreachable.store(response.is_err(), Relaxed);
+        match response {
+            Ok(_) => self.probe.on_response(),
+            Err(_) => self.probe.doubt(Reach::Unreachable),
+        }
         response.map_err(|error| root_cause(&error))
     }
 }

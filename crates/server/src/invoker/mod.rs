@@ -11,6 +11,7 @@
 //! | `built_in` | the service `cairn` |
 //! | `site` | what the attempts at one deployment share, and which instance each goes to |
 //! | `endpoint`, `discovery` | signed requests; a deployment's manifest |
+//! | `probe` | whether an endpoint answers this member |
 //! | `registrar` | the leader's requests for the manifests of jobs |
 
 mod attempt;
@@ -22,6 +23,7 @@ pub mod endpoint;
 pub mod frame;
 mod journal;
 pub mod policy;
+mod probe;
 mod registrar;
 mod site;
 

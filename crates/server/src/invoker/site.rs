@@ -54,14 +54,13 @@ impl Site {
         }
     }
 
-    /// Where an attempt goes. Consecutive numbers take the instances in turn; `None` if a job has none. One that this
-    /// member has just failed to reach is taken only if all are such.
+    /// Where an attempt goes; `None` if a job has no instance. Consecutive numbers take in turn those instances that
+    /// answer this member best.
     pub(super) fn endpoint(&self, rows: &impl Read, number: u64) -> Result<Option<Arc<Endpoint>>, Fault> {
         let known = self.refresh(rows)?;
-        let mut choice = Vec::from_iter(known.all.iter().filter(|it| !it.is_unreachable()));
-        if choice.is_empty() {
-            choice.extend(&known.all);
-        }
+        let all = Vec::from_iter(known.all.iter().map(|endpoint| (endpoint.probe.reach(), endpoint)));
+        let best = all.iter().map(|(reach, _)| *reach).min();
+        let choice = Vec::from_iter(all.iter().filter(|(reach, _)| Some(*reach) == best).map(|(_, it)| *it));
         Ok(number.checked_rem(choice.len() as u64).map(|at| choice[at as usize].clone()))
     }
 
