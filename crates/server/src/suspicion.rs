@@ -24,6 +24,7 @@ use cairn_model::rules::format;
 use cairn_model::time::Monotonic;
 use cairn_state::worker;
 use cairn_worker::Desired;
+use tokio::sync::Notify;
 
 use crate::Server;
 
@@ -34,6 +35,7 @@ const STALL_MEMORY: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub struct Suspicions {
     queue: Mutex<Vec<Suspicion>>,
+    queued: Notify,
 }
 
 impl Suspicions {
@@ -44,6 +46,7 @@ impl Suspicions {
         if queue.len() < SUSPICIONS_MAX {
             queue.push(suspicion);
         }
+        self.queued.notify_one();
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Suspicion>> {
@@ -57,6 +60,35 @@ impl Suspicions {
 /// # Errors
 /// The database failed.
 pub async fn run(server: Arc<Server>, election_timeout: Duration) -> Result<(), Fault> {
+    tokio::select! {
+        biased;
+        failed = propose_reports(&server) => failed,
+        failed = watch_servers(&server, election_timeout) => failed,
+    }
+}
+
+/// The first report goes out at once, because work that a killed peer gets meanwhile waits for its lease.
+async fn propose_reports(server: &Server) -> Result<(), Fault> {
+    loop {
+        server.suspicions.queued.notified().await;
+        let suspicions = std::mem::take(&mut *server.suspicions.lock());
+        propose(server, suspicions).await?;
+        server.io.clock.sleep(TICK).await;
+    }
+}
+
+async fn propose(server: &Server, suspicions: Vec<Suspicion>) -> Result<(), Fault> {
+    if suspicions.is_empty() || server.reader.shared_view()?.0.format < format::SUSPICION {
+        return Ok(());
+    }
+    let command = Kind::SetSuspicions(SetSuspicions { suspicions });
+    if let Err(refusal) = Desired::execute(server, command, WATCH_PATIENCE).await {
+        tracing::debug!(?refusal, "suspicions were not stored");
+    }
+    Ok(())
+}
+
+async fn watch_servers(server: &Server, election_timeout: Duration) -> Result<(), Fault> {
     let clock = &server.io.clock;
     let silence = SUSPICION_SILENCE * election_timeout.max(ELECTION_TIMEOUT).as_millis() as u32
         / ELECTION_TIMEOUT.as_millis() as u32;
@@ -67,35 +99,28 @@ pub async fn run(server: Arc<Server>, election_timeout: Duration) -> Result<(), 
         let now = clock.now();
         let heard_at = |id| if id == status.id { Some(now) } else { server.raft.heard_at(id) };
         let suspects = servers.find_suspects(&status, server.raft.persisted(), heard_at, now);
-        let mut suspicions = std::mem::take(&mut *server.suspicions.lock());
-        if suspicions.is_empty() && (status.role != Role::Leader || suspects.is_empty() && servers.is_settled) {
+        if status.role != Role::Leader || suspects.is_empty() && servers.is_settled {
             continue;
         }
         let view = server.reader.shared_view()?;
-        let has_format = view.0.format >= format::SUSPICION;
         // A new leader's state may lack the last reports of the old one.
-        if status.role == Role::Leader && view.0.applied_term == status.term.0 {
-            let mut changes = invoker_changes(&view.0.suspect_servers, &suspects);
-            // A new leader has not watched for long enough to tell that a log advances.
-            let is_new = servers.leadership.is_some_and(|(_, began)| now < began + 2 * silence);
-            changes.retain(|change| change.is_suspect || !is_new);
-            for id in status.matched.keys().chain([&server.identity.id]) {
-                let is_suspect = suspects.get(id).is_some_and(|suspect| suspect.is_silent);
-                if let Some(row) = worker::find(&view.1, *id)?.filter(|row| row.is_suspect != is_suspect) {
-                    let peer = Some(Peer::Worker(id.0));
-                    changes.push(Suspicion { peer, is_suspect, renewed_ms: row.renewed_ms, last_index: 0 });
-                }
-            }
-            servers.is_settled = changes.is_empty() && suspects.is_empty() && !is_new;
-            suspicions.splice(0..0, changes);
+        if view.0.applied_term != status.term.0 {
+            continue;
         }
+        let mut changes = invoker_changes(&view.0.suspect_servers, &suspects);
+        // A new leader has not watched for long enough to tell that a log advances.
+        let is_new = servers.leadership.is_some_and(|(_, began)| now < began + 2 * silence);
+        changes.retain(|change| change.is_suspect || !is_new);
+        for id in status.matched.keys().chain([&server.identity.id]) {
+            let is_suspect = suspects.get(id).is_some_and(|suspect| suspect.is_silent);
+            if let Some(row) = worker::find(&view.1, *id)?.filter(|row| row.is_suspect != is_suspect) {
+                let peer = Some(Peer::Worker(id.0));
+                changes.push(Suspicion { peer, is_suspect, renewed_ms: row.renewed_ms, last_index: 0 });
+            }
+        }
+        servers.is_settled = changes.is_empty() && suspects.is_empty() && !is_new;
         drop(view);
-        if has_format && !suspicions.is_empty() {
-            let command = Kind::SetSuspicions(SetSuspicions { suspicions });
-            if let Err(refusal) = Desired::execute(&*server, command, WATCH_PATIENCE).await {
-                tracing::debug!(?refusal, "suspicions were not stored");
-            }
-        }
+        propose(server, changes).await?;
     }
 }
 
@@ -190,5 +215,60 @@ impl Servers {
             }
         }
         suspects
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The ticks at which member 1, which leads, suspects member 2, and whether for silence. The commit index is the tick.
+    fn suspected(ticks: &[u64], heard: fn(u64) -> u64, matched: fn(u64) -> u64) -> Vec<(u64, bool)> {
+        let mut servers = Servers { silence: SUSPICION_SILENCE, ..Servers::default() };
+        let at = |tick| Monotonic::default() + TICK * tick as u32;
+        let mut found = Vec::new();
+        for &tick in ticks {
+            let (id, other, commit) = (NodeId(1), NodeId(2), Index(tick));
+            let status = Status {
+                id,
+                role: Role::Leader,
+                leader: Some(id),
+                term: Term(1),
+                commit,
+                applied: commit,
+                first: Index(0),
+                last: commit,
+                matched: [(other, Index(matched(tick)))].into(),
+                active: Vec::new(),
+                voters: vec![id, other],
+                learners: Vec::new(),
+                joint: false,
+            };
+            let heard_at = |peer| Some(at(if peer == id { tick } else { heard(tick) }));
+            let suspects = servers.find_suspects(&status, commit, heard_at, at(tick));
+            found.extend(suspects.get(&other).map(|suspect| (tick, suspect.is_silent)));
+        }
+        found
+    }
+
+    fn until_ten_and_from_twenty(tick: u64) -> u64 {
+        if (10..20).contains(&tick) { 10 } else { tick }
+    }
+
+    #[test]
+    fn a_silent_server_is_a_suspect_until_it_answers() {
+        let found = suspected(&Vec::from_iter(0..100), until_ten_and_from_twenty, until_ten_and_from_twenty);
+        assert_eq!(found, [(17, true), (18, true), (19, true)]);
+    }
+
+    #[test]
+    fn a_stalled_log_is_remembered() {
+        let found = suspected(&Vec::from_iter(0..100), |tick| tick, until_ten_and_from_twenty);
+        assert_eq!(found, Vec::from_iter((17..69).map(|tick| (tick, false))));
+    }
+
+    #[test]
+    fn a_leader_that_was_paused_suspects_no_server() {
+        assert_eq!(suspected(&[9, 10, 19, 20, 21], until_ten_and_from_twenty, until_ten_and_from_twenty), []);
     }
 }
