@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
-use cairn_model::proto::v1::{AssignTasks, Head, Task, TaskPhase};
+use cairn_model::proto::v1::{AssignTasks, Head, Task, TaskPhase, Worker};
 use cairn_model::time::ClusterTime;
 use cairn_state::feed::{Changed, Cursor};
 use cairn_state::table::View;
@@ -36,11 +36,18 @@ pub struct Scheduler {
     /// The rows whose copies the last round has changed or dropped. Its command may or may not have been applied.
     stale: Changed,
     revision: u64,
+    /// The servers that were suspects in the last round.
+    suspect_servers: Vec<u64>,
 }
 
 /// Grows with each change of a key or a secret.
 fn input_changes(head: &Head) -> u64 {
     head.revision + head.secret_changes
+}
+
+/// A server whose log has stalled would not learn of a task, although its worker's row says nothing of that.
+fn with_suspicion(head: &Head, row: Worker) -> Worker {
+    Worker { is_suspect: row.is_suspect || head.suspect_servers.contains(&row.id), ..row }
 }
 
 impl Scheduler {
@@ -58,8 +65,9 @@ impl Scheduler {
         let now = ClusterTime(head.cluster_time_ms);
         let Some(mut changed) = self.cursor.advance(head, rows) else {
             *self = Self { cursor: std::mem::take(&mut self.cursor), revision: input_changes(head), ..Self::default() };
+            self.suspect_servers.clone_from(&head.suspect_servers);
             for row in worker::of_members(rows)? {
-                self.fleet.set_worker(row.id, Some(row), now);
+                self.fleet.set_worker(row.id, Some(with_suspicion(head, row)), now);
             }
             task::each_live(rows, |task| self.set_task(task.id, Some(&task), now))?;
             self.fleet.take_news();
@@ -68,10 +76,14 @@ impl Scheduler {
         let has_changed_tasks = !changed.tasks.is_empty();
         let Changed { tasks, workers } = std::mem::take(&mut self.stale);
         changed.workers.extend(workers);
+        if self.suspect_servers != head.suspect_servers {
+            let before = std::mem::replace(&mut self.suspect_servers, head.suspect_servers.clone());
+            changed.workers.extend(before.iter().chain(&head.suspect_servers).copied().map(NodeId));
+        }
         changed.tasks.extend(tasks.into_iter().chain(self.queue.due(now).map(TaskId)));
         for id in changed.workers {
             let row = if member::is_live(rows, id)? { worker::find(rows, id)? } else { None };
-            self.fleet.set_worker(id.0, row, now);
+            self.fleet.set_worker(id.0, row.map(|row| with_suspicion(head, row)), now);
         }
         for id in changed.tasks {
             self.set_task(id.0, task::find(rows, id)?.as_ref(), now);

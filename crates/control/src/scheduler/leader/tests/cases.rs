@@ -257,3 +257,21 @@ fn a_plan_has_the_later_steps_in_the_room_that_the_earlier_ones_leave() {
     let placed: Vec<_> = plan.iter().map(|task| (&*task.name, task.choice.is_some())).collect();
     assert_eq!(placed, [("j/first", true), ("j/second", true), ("j/huge", false)]);
 }
+
+#[test]
+fn a_suspect_gets_a_task_only_if_no_other_worker_has_room() {
+    for peer in [v1::suspicion::Peer::Worker(1), v1::suspicion::Peer::Server(1)] {
+        let mut world = cluster(&["", ""]);
+        let suspect = |world: &mut World, is_suspect| {
+            let suspicion = v1::Suspicion { peer: Some(peer), is_suspect, renewed_ms: world.time, last_index: 0 };
+            world.apply(Kind::SetSuspicions(v1::SetSuspicions { suspicions: vec![suspicion] }));
+        };
+        world.schedule();
+        suspect(&mut world, true);
+        assert_eq!(places(&mut world, 3, &Scheduling::default()), [2, 2, 1]);
+        suspect(&mut world, false);
+        let small = world.submit(100, Scheduling::default());
+        world.schedule();
+        assert_eq!(world.place(small), 1);
+    }
+}
