@@ -195,9 +195,14 @@ fn table_row(listed @ (worker, _): &Listed) -> Vec<String> {
     let is_offline = worker.status() == WorkerStatus::Offline;
     row[3] += if is_offline && worker.drain_wanted { ", drained" } else { "" };
     row[3] += if !is_offline && worker.is_disk_full { ", disk full" } else { "" };
+    row[3] += if is_suspect(worker) { ", not answering" } else { "" };
     row.insert(1, cairn_jobs::worker::name(worker).unwrap_or("-").into());
     row.push(counted_text(worker));
     row
+}
+
+fn is_suspect(worker: &Worker) -> bool {
+    worker.is_suspect && worker.status() != WorkerStatus::Offline
 }
 
 impl WorkerCommand {
@@ -294,6 +299,7 @@ fn worker_json((worker, member): &Listed) -> serde_json::Value {
         "status": status_name(worker.status()),
         "drained": worker.drain_wanted,
         "disk_full": worker.is_disk_full,
+        "suspect": is_suspect(worker),
         "epoch": worker.epoch,
         "renewed_ms": worker.renewed_ms,
         "features": worker.features,

@@ -34,6 +34,8 @@ pub(super) struct Worker {
     /// A drain was asked for. It lasts while the worker is offline.
     drained: bool,
     disk_full: bool,
+    /// It has not answered for a moment, so it gets new tasks only if no other worker can take them.
+    suspect: bool,
     /// Features and labels.
     features: Vec<String>,
     capacity: Resources,
@@ -60,6 +62,7 @@ impl Worker {
             status: worker::status_name(it.status()),
             drained: it.drain_wanted,
             disk_full: it.is_disk_full,
+            suspect: it.is_suspect && it.status() != WorkerStatus::Offline,
             features: it.features,
             capacity,
             used,
