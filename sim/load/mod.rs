@@ -9,6 +9,7 @@ pub mod compaction;
 mod containers;
 pub mod deploys;
 pub(crate) mod executors;
+pub mod failover;
 mod http;
 pub mod jobs;
 pub mod json;
@@ -109,6 +110,7 @@ impl Loads {
             Arc::new(operator::Operator),
             Arc::new(restores::Restores),
             Arc::new(sites::Sites),
+            Arc::<failover::Failover>::default(),
         ])
     }
 

@@ -25,6 +25,7 @@ pub mod election;
 pub mod exactly_once;
 pub(crate) mod executors;
 pub mod fail_stops;
+pub mod failover;
 pub mod far;
 pub mod formats;
 pub(crate) mod guest;
@@ -172,6 +173,7 @@ impl Oracles {
             Box::<auto_compaction::AutoCompaction>::default(),
             Box::<timers::ClockSwitches>::default(),
             Box::new(far::Far),
+            Box::<failover::Recovery>::default(),
             Box::new(exactly_once::ExactlyOnce),
             Box::new(linearizable::Linearizable),
             Box::new(revisions::Revisions),

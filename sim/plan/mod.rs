@@ -520,6 +520,11 @@ impl Plan {
         self.aim.as_deref() == Some("backups-and-restores")
     }
 
+    /// Whether callers time their requests while one machine fails.
+    pub(crate) fn times_failover(&self) -> bool {
+        self.nodes == 3 && self.aim.as_deref() == Some(aim::one_machine::NAME)
+    }
+
     /// Whether sites get routes and certificates. Some other runs do that by chance.
     pub(crate) fn has_sites(&self) -> bool {
         self.aim.as_deref() == Some("sites-and-certificates")

@@ -15,7 +15,7 @@ use super::deployer::{program, serve};
 use super::sdk::Program;
 use crate::cluster::Cluster;
 use crate::host::timer::sleep;
-use crate::host::world::World;
+use crate::host::world::{Host, World};
 use crate::load::http::exchange;
 use crate::oracle::objects::Ledger;
 use crate::oracle::timers::{NOT_EARLY, Timers};
@@ -41,8 +41,11 @@ pub(super) fn service() -> Value {
 
 /// Serves it on a new host, and returns the URL.
 pub(crate) fn start_program(world: &Arc<World>, ledger: &Arc<Ledger>, health: Health) -> String {
-    let host = world.host();
-    serve(&host, host.address(0), Program { drill: Some(health), ..program(&world.rng, SERVICE, ledger) });
+    serve_on(&world.host(), world, ledger, health)
+}
+
+pub(crate) fn serve_on(host: &Arc<Host>, world: &World, ledger: &Arc<Ledger>, health: Health) -> String {
+    serve(host, host.address(0), Program { drill: Some(health), ..program(&world.rng, SERVICE, ledger) });
     format!("http://{}", host.address(0))
 }
 

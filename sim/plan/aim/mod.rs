@@ -1,6 +1,7 @@
 //! Aims: rare situations that a seed tries to bring about. Most seeds get one or two faults from
 //! [`stage`](crate::cluster::stage) and a load that would expose the resulting bug, often with no other faults.
 
+pub(super) mod one_machine;
 mod situations;
 
 use cairn_model::io::{Rng, RngStream};
@@ -30,6 +31,7 @@ const HARD: &[&str] = &[
     "what-is-left-of-leases-after-a-leader-stood-still",
     "states-that-are-written-anew-while-they-change",
     "a-snapshot-whose-sender-leads-again",
+    one_machine::NAME,
 ];
 /// The weight of a `HARD` aim relative to the others.
 const HARD_TIMES: usize = 3;
@@ -58,7 +60,7 @@ pub(super) fn aim(rng: &mut RngStream, plan: &mut Plan, wanted: Option<&str>) ->
         aimed.faults.sort_by_key(|(at, _)| *at);
         aimed
     };
-    if !alone && plan.nodes >= 3 {
+    if !alone && plan.nodes >= 3 && *name != one_machine::NAME {
         let among = aimed(plan);
         // The other faults refer to hosts by place, so the aim must leave those places intact.
         if among.nodes == plan.nodes && among.workers >= plan.workers {

@@ -8,6 +8,7 @@ use cairn_raft::tail::Retention;
 use cairn_simdisk::{Damage, DiskOp, Files, PowerCut};
 use cairn_state::format;
 
+use super::one_machine;
 use crate::host::network::Weather;
 use crate::load::keys::LOUD_READS;
 use crate::load::users::FIRST_USER;
@@ -735,6 +736,7 @@ pub(super) const AIMS: &[(&str, Aim)] = &[
             Fault::Blackout { cut: cut(rng), down: millis(rng, 100_000, 150_000), gone: None, after_joint: None };
         plan.faults.push((millis(rng, 5_000, 20_000), fault));
     }),
+    (one_machine::NAME, one_machine::aim),
 ];
 
 /// Sets up many concurrent commands, either in one session or through one member.
