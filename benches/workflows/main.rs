@@ -1,7 +1,7 @@
 //! Compares Cairn with Restate on short workflows: one node of each, in alternating turns on one machine.
 //!
-//! `cargo bench --bench workflows` installs Restate's server with npm (without its scripts, which report installations)
-//! and builds `restate/`, which implements the load as a Restate service. Both go under `target`. The servers store
+//! `cargo bench --bench workflows` installs Restate's server with npm, and builds `restate/`, which implements the load
+//! as a Restate service. Both go under `target`. The servers store
 //! their data there too, and sync every write.
 //!
 //! The results are a run's latency from start to result, steps per second, and the server's CPU time and memory.
@@ -12,6 +12,7 @@
 
 #[path = "../etcd/program.rs"]
 mod program;
+mod server;
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -27,8 +28,6 @@ use cairn::workflow::{Host, Run, Stop};
 use clap::Parser;
 use futures_util::future::join_all;
 
-/// The npm package of Restate's server.
-const RESTATE: &str = "@restatedev/restate-server@1.8.1";
 const PATIENCE: Duration = Duration::from_secs(60);
 const IDLE: Duration = Duration::from_secs(10);
 
@@ -111,17 +110,7 @@ struct Restate {
 impl Restate {
     async fn start(dir: &Path) -> Self {
         let tmp = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        let installed = tmp.join("restate");
-        std::fs::create_dir_all(&installed).unwrap();
-        let program = installed.join("node_modules/@restatedev/restate-server-linux-x64/bin/restate-server");
-        if !program.exists() {
-            done(
-                Command::new("npm")
-                    .args(["install", "--ignore-scripts", "--no-audit", "--no-fund", "--prefix"])
-                    .arg(&installed)
-                    .arg(RESTATE),
-            );
-        }
+        let program = server::program();
         let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/workflows/restate/Cargo.toml");
         let target = tmp.join("restate-load");
         done(
