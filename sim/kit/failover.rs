@@ -16,7 +16,7 @@ use super::{Simulation, simulate};
 use crate::host::timer::timeout;
 use crate::host::world::{Down, Host};
 use crate::load::failover::{Callers, PERIOD, Request, WATCHED};
-use crate::load::objects::drill::{self, Health};
+use crate::load::objects::drill;
 
 /// Three servers, two workers, a service and a deployment.
 struct Scene {
@@ -32,7 +32,7 @@ impl Scene {
         sim.add_worker().await;
         let members = Vec::from_iter(sim.0.members.iter().map(|member| member.address(0)));
         let deployment = sim.0.world.host();
-        let url = drill::serve_on(&deployment, &sim.0.world, &Arc::default(), Health::Good);
+        let url = drill::start_streaming(&deployment, &sim.0.world);
         let callers = Callers::start(client.io.clone(), &members, url).await;
         Self { sim, callers, worker, deployment }
     }

@@ -41,11 +41,18 @@ pub(super) fn service() -> Value {
 
 /// Serves it on a new host, and returns the URL.
 pub(crate) fn start_program(world: &Arc<World>, ledger: &Arc<Ledger>, health: Health) -> String {
-    serve_on(&world.host(), world, ledger, health)
+    serve_on(&world.host(), Program { drill: Some(health), ..program(&world.rng, SERVICE, ledger) })
 }
 
-pub(crate) fn serve_on(host: &Arc<Host>, world: &World, ledger: &Arc<Ledger>, health: Health) -> String {
-    serve(host, host.address(0), Program { drill: Some(health), ..program(&world.rng, SERVICE, ledger) });
+/// Starts a healthy program whose responses begin before its handlers end, and returns its URL.
+#[cfg(test)]
+pub(crate) fn start_streaming(host: &Arc<Host>, world: &World) -> String {
+    let drawn = program(&world.rng, SERVICE, &Arc::default());
+    serve_on(host, Program { drill: Some(Health::Good), is_streaming: true, ..drawn })
+}
+
+fn serve_on(host: &Arc<Host>, program: Program) -> String {
+    serve(host, host.address(0), program);
     format!("http://{}", host.address(0))
 }
 

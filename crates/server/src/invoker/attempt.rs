@@ -33,11 +33,12 @@ use tonic::body::Body;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::commands::{Undecoded, message};
-use super::endpoint::{Endpoint, refusal, root_cause, their_time};
+use super::endpoint::{Connection, Endpoint, refusal, root_cause, their_time};
 use super::frame::{Decoder, Frame, kind};
 use super::journal::Journal;
 use super::policy::{self, next_attempt, short};
 use super::probe::Reach;
+use super::site::Standing;
 use super::{Host, Site, awaited, built_in, commands, journal};
 
 /// The inactivity timeout while other runs are queued for the deployment.
@@ -52,6 +53,9 @@ const SERVICE_POLL_MS: u64 = 8_000;
 const LOSS_POLL: Duration = Duration::from_secs(2);
 /// How often it checks that while it waits for the head of a streaming response, which a living instance sends at once.
 const RESPONSE_POLL: Duration = Duration::from_millis(200);
+
+/// The end of a run's trouble after it has left an unhealthy instance.
+const UNHEALTHY: &str = "the instance is unhealthy; does a handler block its thread?";
 
 /// How long commands that need no answer wait for others.
 const LINGER: Duration = Duration::from_millis(2);
@@ -134,6 +138,7 @@ struct Reading {
 
 /// Makes an attempt, and records its end. `changed` is notified when the run has.
 pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -> Result<(), Fault> {
+    host.lease.held(&*host.server.io.clock).await;
     let endpoint = endpoint_for(host, site, run).await?;
     let (name, view) = (run.invocation.as_ref().map_or("", |it| &it.handler), host.server.reader.shared_view()?);
     // The state that it begins with must be that of its journal.
@@ -261,6 +266,7 @@ impl Attempt<'_> {
     async fn write(&self, mut out: BytesMut, sender: mpsc::Sender<Bytes>, changed: &Notify) -> Stop {
         let (clock, (inactivity, _)) = (&self.host.server.io.clock, policy::timeouts(&self.handler));
         loop {
+            self.host.lease.held(&**clock).await;
             let is_replaying = match self.next_frames(&mut out) {
                 Ok(is_replaying) => is_replaying,
                 Err(stop) => return stop,
@@ -326,9 +332,10 @@ impl Attempt<'_> {
                 Err(Stop::Failed(why)) => Err(why),
                 response => response?,
             },
-            stop = self.until_unanswered() => return Err(stop),
+            stop = self.until_unanswered(&connection) => return Err(stop),
         };
         let (parts, mut body) = response.map_err(Stop::Undelivered)?.into_parts();
+        connection.note_response();
         match parts.headers.get(http::header::CONTENT_TYPE) {
             _ if !parts.status.is_success() => return Err(Stop::Failed(refusal(parts.status))),
             Some(found) if *found == *kind => {}
@@ -392,35 +399,44 @@ impl Attempt<'_> {
             if let Ok(done) = self.host.server.io.clock.deadline(until.min(self.now() + LOSS_POLL), &mut work).await {
                 return Ok(done);
             }
-            if self.site.is_replaced(&self.host.server.reader.shared_view()?.1, self.endpoint)? {
-                return Err(Stop::Failed(
-                    "its worker is unreachable, or the instance is unhealthy or has ended".into(),
-                ));
+            match self.site.standing(&self.host.server.reader.shared_view()?.1, self.endpoint)? {
+                Standing::Lost => {
+                    return Err(Stop::Failed("its worker is unreachable, or the instance has ended".into()));
+                }
+                // The call itself may block its instance. It must not do that to one after the other, for ever.
+                Standing::Unhealthy if !self.run.trouble.ends_with(UNHEALTHY) => {
+                    return Err(Stop::Failed(UNHEALTHY.into()));
+                }
+                Standing::Unhealthy | Standing::Serves => {}
             }
         }
     }
 
     /// Gives up a request that has no response yet, if its instance is on a suspect, or this member gets no new connection
     /// to it. A deployment that does not stream answers only at the end, so its silence shows nothing.
-    async fn until_unanswered(&self) -> Stop {
+    async fn until_unanswered(&self, connection: &Connection<'_>) -> Stop {
         if !self.site.deployment.is_streaming {
             return std::future::pending().await;
         }
-        let (sent, probe) = (self.now(), &self.endpoint.probe);
+        let (clock, sent, probe) = (&self.host.server.io.clock, self.now(), &self.endpoint.probe);
         let mut is_overdue = false;
         loop {
-            self.host.server.io.clock.sleep(RESPONSE_POLL).await;
-            match self.host.server.reader.shared_view().and_then(|view| self.site.is_withheld(&view.1, self.endpoint)) {
-                Ok(false) => {}
-                Ok(true) => return Stop::Failed("neither the instance nor its worker answers".into()),
+            let _ = clock.timeout(RESPONSE_POLL, connection.abandoned()).await;
+            let view = self.host.server.reader.shared_view();
+            let is_withheld = match view.and_then(|view| self.site.is_withheld(&view.1, self.endpoint)) {
+                Ok(is_withheld) => is_withheld,
                 Err(fault) => return fault.into(),
-            }
+            };
             if !is_overdue && self.now() >= sent + SUSPICION_SILENCE {
                 is_overdue = true;
                 probe.doubt(Reach::Overdue);
             }
-            if is_overdue && probe.is_cut_off_since(sent) {
-                return Stop::Undelivered("it neither answers nor accepts a connection".into());
+            let is_cut_off = is_overdue && probe.is_cut_off_since(sent);
+            if connection.is_abandoned() || (is_withheld || is_cut_off) && connection.abandon() {
+                return match is_cut_off {
+                    true => Stop::Undelivered("it neither answers nor accepts a connection".into()),
+                    false => Stop::Failed("neither the instance nor its worker answers".into()),
+                };
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Requests to a deployment: its URL, its connections, and the signature by which it knows this cluster.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use base64::Engine as _;
@@ -13,6 +14,7 @@ use http::{Method, Request, Response, Uri};
 use ring::hmac;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::json;
+use tokio::sync::Notify;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
@@ -81,23 +83,66 @@ pub(super) struct Endpoint {
     pub(super) url: String,
     pub(super) is_http1: bool,
     io: Io,
-    connections: Mutex<Vec<Arc<Channel>>>,
+    connections: Mutex<Vec<Arc<Shared>>>,
     pub(super) probe: Probe,
+}
+
+/// A connection, and what its requests know of each other.
+struct Shared {
+    channel: Channel,
+    /// The requests whose responses have begun.
+    answered: AtomicUsize,
+    is_abandoned: AtomicBool,
+    abandoned: Notify,
 }
 
 /// One request's use of a connection.
 pub(super) struct Connection<'a> {
     endpoint: &'a Endpoint,
-    channel: Arc<Channel>,
+    shared: Arc<Shared>,
+    is_answered: bool,
     /// Otherwise later requests take another connection. Node.js counts what a reset stream has not sent against its
     /// connection's memory for good, and at 10 MB refuses all new streams.
     pub(super) is_reusable: bool,
 }
 
+impl Connection<'_> {
+    pub(super) fn note_response(&mut self) {
+        self.is_answered = true;
+        self.shared.answered.fetch_add(1, Relaxed);
+    }
+
+    /// Has all requests give the connection up, unless a response has begun on it. The kernel would go on sending a
+    /// request that is merely dropped, and its handler would run when the network returns. Only a reset discards it.
+    pub(super) fn abandon(&self) -> bool {
+        if self.shared.answered.load(Relaxed) > 0 {
+            return false;
+        }
+        self.retire();
+        self.shared.is_abandoned.store(true, Relaxed);
+        self.shared.abandoned.notify_waiters();
+        true
+    }
+
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.shared.is_abandoned.load(Relaxed)
+    }
+
+    /// Resolves when another request abandons the connection.
+    pub(super) async fn abandoned(&self) {
+        self.shared.abandoned.notified().await;
+    }
+
+    fn retire(&self) {
+        self.endpoint.channels().retain(|other| !Arc::ptr_eq(other, &self.shared));
+    }
+}
+
 impl Drop for Connection<'_> {
     fn drop(&mut self) {
+        self.shared.answered.fetch_sub(self.is_answered.into(), Relaxed);
         if !self.is_reusable {
-            self.endpoint.channels().retain(|other| !Arc::ptr_eq(other, &self.channel));
+            self.retire();
         }
     }
 }
@@ -110,19 +155,21 @@ impl Endpoint {
 
     /// A connection with a free stream, which is taken until the result is dropped.
     pub(super) fn connection(&self) -> Connection<'_> {
-        Connection { endpoint: self, channel: self.free_channel(), is_reusable: self.is_http1 }
+        Connection { endpoint: self, shared: self.free_channel(), is_answered: false, is_reusable: self.is_http1 }
     }
 
-    fn channels(&self) -> MutexGuard<'_, Vec<Arc<Channel>>> {
+    fn channels(&self) -> MutexGuard<'_, Vec<Arc<Shared>>> {
         self.connections.lock().expect("no code panics while it holds the connections")
     }
 
-    fn free_channel(&self) -> Arc<Channel> {
+    fn free_channel(&self) -> Arc<Shared> {
         let mut all = self.channels();
         if let Some(free) = all.iter().find(|it| self.is_http1 || Arc::strong_count(it) <= STREAMS_MAX) {
             return free.clone();
         }
-        let new = Arc::new(self.io.network.connect_url(&self.url.parse().unwrap_or_default(), self.is_http1));
+        let channel = self.io.network.connect_url(&self.url.parse().unwrap_or_default(), self.is_http1);
+        let new =
+            Arc::new(Shared { channel, answered: 0.into(), is_abandoned: false.into(), abandoned: Notify::new() });
         all.push(new.clone());
         new
     }
@@ -145,7 +192,7 @@ impl Endpoint {
         };
         let mut request = request.map_err(|error| error.to_string())?;
         request.headers_mut().extend(headers);
-        let response = Channel::clone(&connection.channel).oneshot(request).await;
+        let response = connection.shared.channel.clone().oneshot(request).await;
         match response {
             Ok(_) => self.probe.on_response(),
             Err(_) => self.probe.doubt(Reach::Unreachable),

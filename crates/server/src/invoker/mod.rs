@@ -3,7 +3,8 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `mod` | the lease, and which runs have an attempt |
+//! | `mod` | the lease's renewals, and which runs have an attempt |
+//! | `lease` | whether the lease is certain to hold |
 //! | `attempt` | one attempt: its stream, its timeouts and its records |
 //! | `policy`, `awaited` | timeouts and retries; what a suspension waits for |
 //! | `journal` | a journal as frames |
@@ -22,6 +23,7 @@ pub mod discovery;
 pub mod endpoint;
 pub mod frame;
 mod journal;
+mod lease;
 pub mod policy;
 mod probe;
 mod registrar;
@@ -107,6 +109,7 @@ async fn serve(
             id: ids.bits().max(1),
             signer: Mutex::default(),
             is_stopping: false.into(),
+            lease: lease::Lease::default(),
         });
         tokio::select! {
             biased;
@@ -152,6 +155,7 @@ struct Host {
     /// The cached signer, with the key from which it was derived.
     signer: Mutex<(Bytes, Option<Arc<Signer>>)>,
     is_stopping: AtomicBool,
+    lease: lease::Lease,
 }
 
 impl Host {
@@ -172,7 +176,12 @@ impl Host {
     /// Takes or renews the lease once this member's state is up to date. A member that lags would get runs and not see them.
     async fn renew(&self, keep: &KeepHost) -> Option<reply::Kind> {
         self.server.read_barrier(self.server.io.clock.now() + HOST_LEASE).await.ok()?;
-        self.execute(Kind::KeepHost(keep.clone())).await
+        let asked_at = self.server.io.clock.now();
+        let reply = self.execute(Kind::KeepHost(keep.clone())).await;
+        if matches!(reply, Some(reply::Kind::KeepHost(_))) {
+            self.lease.extend(asked_at);
+        }
+        reply
     }
 
     /// Makes an attempt, and returns when this member's own state shows its end: an earlier state would ask for it again.

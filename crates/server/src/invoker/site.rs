@@ -26,6 +26,13 @@ pub(super) struct Site {
     pub(super) crowded: Notify,
 }
 
+pub(super) enum Standing {
+    Serves,
+    /// It may be frozen, and keep its connections open.
+    Unhealthy,
+    Lost,
+}
+
 #[derive(Default)]
 struct Endpoints {
     all: Vec<Arc<Endpoint>>,
@@ -33,6 +40,7 @@ struct Endpoints {
     running: Vec<String>,
     /// Those of them whose workers are suspects.
     withheld: Vec<String>,
+    unhealthy: Vec<String>,
     /// The job's count of changes when they were read.
     changes: Option<u64>,
 }
@@ -64,10 +72,16 @@ impl Site {
         Ok(number.checked_rem(choice.len() as u64).map(|at| choice[at as usize].clone()))
     }
 
-    /// Whether a job's instance is lost or unhealthy, and another can take its calls. A frozen one keeps its connections open.
-    pub(super) fn is_replaced(&self, rows: &impl Read, endpoint: &Endpoint) -> Result<bool, Fault> {
+    /// How an attempt's instance does. It counts as serving while no other could take its calls.
+    pub(super) fn standing(&self, rows: &impl Read, endpoint: &Endpoint) -> Result<Standing, Fault> {
         let known = self.refresh(rows)?;
-        Ok(!self.deployment.job.is_empty() && !known.all.is_empty() && !known.running.contains(&endpoint.url))
+        Ok(if self.deployment.job.is_empty() || known.all.is_empty() || known.running.contains(&endpoint.url) {
+            Standing::Serves
+        } else if known.unhealthy.contains(&endpoint.url) {
+            Standing::Unhealthy
+        } else {
+            Standing::Lost
+        })
     }
 
     /// Whether a job's instance is on a suspect, and others get the new calls.
@@ -87,7 +101,9 @@ impl Site {
                 };
                 let all = jobs::urls(rows, &self.deployment)?.iter().map(endpoint).collect();
                 let running = jobs::running_urls(rows, &self.deployment)?;
-                *known = Endpoints { all, running, withheld: jobs::withheld_urls(rows, &self.deployment)?, changes };
+                let withheld = jobs::withheld_urls(rows, &self.deployment)?;
+                let unhealthy = jobs::unhealthy_urls(rows, &self.deployment)?;
+                *known = Endpoints { all, running, withheld, unhealthy, changes };
             }
         }
         Ok(known)

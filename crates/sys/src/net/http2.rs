@@ -2,8 +2,13 @@
 //!
 //! hyper's pool queues such requests instead. A deployment's handlers would then hold all streams while the handlers that
 //! they call wait for one.
+//!
+//! A connection with a request that was dropped before its response ends with a reset. After an orderly close, the kernel
+//! would go on sending that request for as long as the network is down.
 
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -31,6 +36,8 @@ type Driver = Connection<MaybeHttpsStream<TokioIo<tokio::net::TcpStream>>, Body,
 struct Link {
     sender: SendRequest<Body>,
     driver: Arc<Mutex<Option<Driver>>>,
+    /// The requests that wait for their responses, or were dropped while they did.
+    unanswered: Arc<AtomicUsize>,
 }
 
 struct Pool {
@@ -50,6 +57,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no code panics while it holds a connection")
 }
 
+/// Another descriptor of a stream's socket. The connection is closed when both are.
+fn duplicate(stream: &MaybeHttpsStream<TokioIo<tokio::net::TcpStream>>) -> std::io::Result<OwnedFd> {
+    let tcp = match stream {
+        MaybeHttpsStream::Http(plain) => plain.inner(),
+        MaybeHttpsStream::Https(tls) => tls.inner().get_ref().0.inner().inner(),
+    };
+    tcp.as_fd().try_clone_to_owned()
+}
+
 impl Link {
     /// `None` once it is closed.
     fn streams_max(&self) -> Option<usize> {
@@ -62,7 +78,10 @@ impl Pool {
         let mut repeats = 0..=lock(&self.links).len();
         loop {
             let link = self.link().await.map_err(|why| ChannelError::Connect(why.into()))?;
-            match link.sender.clone().try_send_request(request).await {
+            link.unanswered.fetch_add(1, Relaxed);
+            let response = link.sender.clone().try_send_request(request).await;
+            link.unanswered.fetch_sub(1, Relaxed);
+            match response {
                 Ok(response) => {
                     return Ok(response.map(|body| {
                         Body::new(body.map_frame(move |frame| {
@@ -106,6 +125,7 @@ impl Pool {
     async fn open(&self) -> Result<Arc<Link>, BoxError> {
         let opened = async {
             let stream = self.connector.clone().oneshot(self.url.clone()).await?;
+            let socket = duplicate(&stream)?;
             let (sender, driver) = Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())
                 .initial_max_send_streams(0)
@@ -114,11 +134,18 @@ impl Pool {
                 .handshake(stream)
                 .await?;
             let driver = Arc::new(Mutex::new(Some(driver)));
-            let link = Arc::new(Link { sender, driver: driver.clone() });
-            tokio::spawn(std::future::poll_fn(move |cx| {
-                let mut driver = lock(&driver);
-                Pin::new(driver.as_mut().expect("only this task takes it")).poll(cx).map(|_| *driver = None)
-            }));
+            let unanswered = Arc::<AtomicUsize>::default();
+            let link = Arc::new(Link { sender, driver: driver.clone(), unanswered: unanswered.clone() });
+            tokio::spawn(async move {
+                std::future::poll_fn(|cx| {
+                    let mut driver = lock(&driver);
+                    Pin::new(driver.as_mut().expect("only this task takes it")).poll(cx).map(|_| *driver = None)
+                })
+                .await;
+                if unanswered.load(Relaxed) > 0 {
+                    let _ = socket2::SockRef::from(&socket).set_linger(Some(Duration::ZERO));
+                }
+            });
             while link.streams_max().ok_or("it has closed the connection, or does not speak HTTP/2")? == 0 {
                 tokio::time::sleep(SETTINGS_POLL).await;
             }

@@ -58,6 +58,11 @@ pub fn withheld_urls(rows: &impl Read, of: &Deployment) -> Result<Vec<String>, F
     urls_of(rows, of, publish::is_withheld)
 }
 
+/// The instances of a deployment's job that fail their health checks on a worker that answers.
+pub fn unhealthy_urls(rows: &impl Read, of: &Deployment) -> Result<Vec<String>, Fault> {
+    urls_of(rows, of, |task| task.instance.as_ref().is_some_and(|it| !it.silent && !it.healthy))
+}
+
 fn urls_of(rows: &impl Read, of: &Deployment, is_wanted: fn(&Task) -> bool) -> Result<Vec<String>, Fault> {
     let mut instances = service::outline(rows, &of.job)?;
     instances.retain(is_wanted);
