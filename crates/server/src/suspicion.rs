@@ -2,14 +2,14 @@
 //!
 //! | peer | who watches it | evidence |
 //! |---|---|---|
-//! | a server's invoker | the leader | it does not answer heartbeats, or its log does not advance |
+//! | a server's invoker | the leader | it does not answer heartbeats, or its log falls behind |
 //! | a server's worker | the leader | it does not answer heartbeats |
 //! | a worker-only node | the server with its stream | the stream closes, or a poll is overdue |
 //! | a workflow host | the server with its stream | the stream closes; apply sees a late renewal by itself |
 //!
 //! A report only steers new work, so a wrong or lost one costs time and no safety.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -140,15 +140,6 @@ struct Suspect {
     is_silent: bool,
 }
 
-/// How a server's log advances.
-struct Log {
-    matched: Index,
-    /// When it last advanced, or lacked nothing.
-    advanced_at: Monotonic,
-    /// It has stalled, and is a suspect until then.
-    stalled_until: Monotonic,
-}
-
 /// What a leader knows of the servers.
 #[derive(Default)]
 struct Servers {
@@ -159,7 +150,10 @@ struct Servers {
     inherited: Index,
     /// The term in which this server leads, and when it noticed that.
     leadership: Option<(Term, Monotonic)>,
-    logs: BTreeMap<NodeId, Log>,
+    /// Its commit index at the recent ticks, the oldest first.
+    commits: VecDeque<(Monotonic, Index)>,
+    /// The servers whose logs have stalled, each of which is a suspect until then.
+    stalled_until: BTreeMap<NodeId, Monotonic>,
     /// Those that looked suspect at the previous tick. One tick proves nothing: this server may have been paused, and
     /// not have read their frames yet.
     doubted: BTreeSet<NodeId>,
@@ -184,37 +178,45 @@ impl Servers {
         if self.leadership.is_none_or(|(term, _)| term != status.term) {
             self.leadership = Some((status.term, now));
             self.doubted = self.predecessor.into_iter().collect();
-            self.logs.clear();
+            self.commits.clear();
+            self.stalled_until.clear();
             self.is_settled = false;
         }
         let (_, began) = self.leadership.unwrap_or_default();
         let doubted_before = std::mem::take(&mut self.doubted);
-        self.logs.retain(|id, _| *id == status.id || status.matched.contains_key(id));
+        self.stalled_until.retain(|_, until| now < *until);
+        let due = self.due_index(status.commit, now);
         let mut suspects = BTreeMap::new();
         for (&id, &matched) in status.matched.iter().chain([(&status.id, &persisted)]) {
-            let log = self.logs.entry(id).or_insert(Log { matched, advanced_at: now, stalled_until: now });
-            // If the entries are not committed, the leader itself may be the slow one.
-            if matched != log.matched || matched >= status.commit {
-                log.matched = matched;
-                log.advanced_at = now;
-            }
             // Followers do not talk to each other, so only the old leader's silence before this term means anything.
             let heard = if Some(id) == self.predecessor { heard_at(id) } else { heard_at(id).max(Some(began)) };
-            let is_overdue = |since| now.since(since) + TICK >= self.silence;
-            let is_silent = is_overdue(heard.unwrap_or(began));
-            if is_silent || is_overdue(log.advanced_at) {
+            let since = heard.unwrap_or(began);
+            let is_silent = now.since(since) + TICK >= self.silence;
+            if is_silent || matched < due {
                 self.doubted.insert(id);
             }
             let is_confirmed = self.doubted.contains(&id) && doubted_before.contains(&id);
             if is_confirmed && !is_silent {
-                log.stalled_until = now + STALL_MEMORY;
+                self.stalled_until.insert(id, now + STALL_MEMORY);
             }
-            if is_confirmed || now < log.stalled_until {
+            if is_confirmed || self.stalled_until.contains_key(&id) {
                 let last = matched.max(self.inherited);
                 suspects.insert(id, Suspect { last, is_silent: is_silent && is_confirmed });
             }
         }
         suspects
+    }
+
+    /// The index that every log should have by now. A log that merely advances proves nothing: a slow disk does that too.
+    /// Only committed entries count, because otherwise the leader itself may be the slow one.
+    fn due_index(&mut self, commit: Index, now: Monotonic) -> Index {
+        self.commits.push_back((now, commit));
+        // The sample and the confirmation each take a tick.
+        let is_due = |(at, _): &&(Monotonic, Index)| now.since(*at) + 2 * TICK >= self.silence;
+        while self.commits.get(1).filter(is_due).is_some() {
+            self.commits.pop_front();
+        }
+        self.commits.front().filter(is_due).map_or(Index(0), |(_, index)| *index)
     }
 }
 
@@ -265,6 +267,13 @@ mod tests {
     fn a_stalled_log_is_remembered() {
         let found = suspected(&Vec::from_iter(0..100), |tick| tick, until_ten_and_from_twenty);
         assert_eq!(found, Vec::from_iter((17..69).map(|tick| (tick, false))));
+    }
+
+    #[test]
+    fn a_disk_that_writes_once_in_two_seconds_stays_a_suspect() {
+        let found =
+            suspected(&Vec::from_iter(0..100), |tick| tick / 20 * 20, |tick| (tick / 20 * 20).saturating_sub(20));
+        assert_eq!(Vec::from_iter(found.iter().map(|(tick, _)| *tick)), Vec::from_iter(7..100));
     }
 
     #[test]
