@@ -170,12 +170,14 @@ impl Client {
         let clock = &self.io.clock;
         let channel = &self.endpoints[of.endpoint].1;
         let until = of.deadline.min(clock.now() + self.attempt_timeout + of.more_for_login);
-        if let Err(failure) = self.log_in(channel, until).await {
+        let channel = if of.is_hedge { marked_as_hedge(channel.clone()) } else { channel.clone() };
+        let login =
+            if of.is_hedge { self.log_in_at_once(&channel, until).await } else { self.log_in(&channel, until).await };
+        if let Err(failure) = login {
             return Tried { of, result: Err(failure), leader: None };
         }
         let until = of.deadline.min(clock.now() + self.attempt_timeout);
         let token = self.token();
-        let channel = if of.is_hedge { marked_as_hedge(channel.clone()) } else { channel.clone() };
         let mut leader = None;
         let result = match clock.deadline(until, attempt(channel, until)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
@@ -245,10 +247,8 @@ impl<'a> Call<'a> {
     fn start_hedge(&mut self, slow: usize, now: Monotonic) -> Option<usize> {
         // An attempt that the deadline cuts short would turn a refusal into an unknown outcome.
         self.hedge_at = Some(now + HEDGE_DELAY).filter(|next| *next < self.deadline);
-        // A second login would wait for the first.
-        let awaits_login = self.client.login.is_some() && self.client.token().is_none();
         let mut state = self.client.lock();
-        if self.hedge_at.is_none() || awaits_login || !state.hedges.take(slow) {
+        if self.hedge_at.is_none() || !state.hedges.take(slow) {
             return None;
         }
         sometimes!("a client hedged a request");

@@ -70,9 +70,13 @@ impl Client {
         let clock = &self.io.clock;
         let late = |_| Failure::NotDone("log in: timed out waiting for a concurrent login".into());
         let _turn = clock.deadline(until, login.turn.lock()).await.map_err(late)?;
-        if login.token().is_some() {
-            return Ok(());
-        }
+        self.log_in_at_once(channel, until).await
+    }
+
+    /// Like [`Self::log_in`], but does not wait for a concurrent login, whose member may be silent.
+    pub(super) async fn log_in_at_once(&self, channel: &Channel, until: Monotonic) -> Result<(), Failure> {
+        let Some(login) = self.login.as_ref().filter(|login| login.token().is_none()) else { return Ok(()) };
+        let clock = &self.io.clock;
         let (name, password) = (login.name.clone(), login.password.clone());
         let mut request = Request::new(AuthenticateRequest { name, password });
         request.set_timeout(until.since(clock.now()));
