@@ -42,6 +42,9 @@ pub fn trouble(task: &Task) -> String {
     let last = task.attempts.iter().rev().find_map(|attempt| attempt.exit.as_ref());
     match task.phase() {
         _ if instance.silent => "its worker is unreachable; it may still run there".into(),
+        _ if instance.healthy && instance.is_withheld => {
+            "its worker does not answer, so its address is withheld".into()
+        }
         _ if instance.healthy => instance.templates.unwrap_or_default().error,
         TaskPhase::Pending => last.map(problems::exit_text).unwrap_or_default(),
         _ => progress(task).map_or(instance.trouble, str::to_owned),

@@ -114,7 +114,7 @@ codes! {
     TemplateFailed { instance: &'a str, reason: &'a str } = "template_failed", "template failed"
         => format!("{instance} keeps its files: {reason}");
     TemplateChanged { instance: &'a str } = "template_changed", "template changed"
-        => format!("{instance} is to be replaced");
+        => format!("{instance} has outdated files, and is replaced unless their inputs return");
 
     // Volumes.
     /// `home` is a worker's id.

@@ -303,7 +303,9 @@ impl<'a> ServiceView<'a> {
 
     /// Whether an instance runs the right program, and is to be replaced all the same.
     pub(super) fn is_outdated(&self, seen: &Seen) -> bool {
-        let has_old_files = has_old_files(&seen.task) && !self.awaits_dependency;
+        // A replacement that has begun goes on. Otherwise the older instance would stay, and its successor be stopped.
+        let has_successor = || self.in_place(seen.instance.place).any(|it| it.counts() && it.task.id > seen.task.id);
+        let has_old_files = has_old_files(&seen.task) && (!self.awaits_dependency || has_successor());
         self.phase != Phase::Paused
             && (seen.task.id <= self.job.restart_up_to || has_old_files || seen.instance.is_misplaced)
     }
