@@ -60,11 +60,16 @@ pub fn serve() -> io::Result<()> {
     io::stdout().write_all(&answer).and_then(|()| io::stdout().flush())
 }
 
-/// Parses a template, and returns its undefined variables. The parser recurses, at worst for each byte.
+/// Renders a template with placeholders in a child of this program, and returns the warnings.
+pub fn try_out(template: &cairn_model::proto::v1::Template) -> Vec<String> {
+    cairn_worker::template::trial::warnings(vec![template.clone()], &|job| in_child(&std::env::current_exe()?, job))
+}
+
+/// Parses a template. The parser recurses, at worst for each byte.
 ///
 /// # Errors
 /// If the template is too long, or has a syntax error.
-pub fn check_syntax(name: &str, text: &str) -> Result<std::collections::BTreeSet<String>, String> {
+pub fn check_syntax(name: &str, text: &str) -> Result<(), String> {
     if text.len() > TEMPLATES_BYTES_MAX {
         return Err(format!("it has {} bytes; at most {TEMPLATES_BYTES_MAX}", text.len()));
     }

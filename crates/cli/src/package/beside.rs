@@ -1,16 +1,16 @@
 //! The files of this machine that a job's or a task's file names.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use cairn_drivers::driver::firecracker;
 use cairn_drivers::driver::qemu::image;
+use cairn_drivers::render;
 use cairn_drivers::storage::user_files::{WHOLE, digest};
 use cairn_jobs::file::Origin;
 use cairn_jobs::file::vm::{Part, VmSpec};
 use cairn_model::error::{Context, Fault};
-use cairn_model::proto::v1::File;
+use cairn_model::proto::v1::{File, Template};
 use cairn_model::rules::vm::FIRECRACKER;
 
 use crate::upload::{Source, Sources};
@@ -48,8 +48,10 @@ impl Origin for Beside {
         Ok(std::path::absolute(path).context(|| format!("find {program}"))?.to_string_lossy().into())
     }
 
-    fn check_template(&self, name: &str, text: &str) -> Result<BTreeSet<String>, String> {
-        cairn_drivers::render::check_syntax(name, text)
+    fn check_template(&self, template: &Template) -> Result<(), String> {
+        render::check_syntax(&template.name, &template.text)?;
+        render::try_out(template).into_iter().for_each(|text| self.warn(text));
+        Ok(())
     }
 
     fn read_vm_file(&self, vm: &VmSpec, part: Part, path: &Path) -> Result<File, Fault> {

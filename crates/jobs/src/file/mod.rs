@@ -35,11 +35,10 @@ pub mod vm;
 pub mod wasm;
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use cairn_model::error::Fault;
-use cairn_model::proto::v1::File;
+use cairn_model::proto::v1::{File, Template};
 use cairn_model::rules::task::cut;
 
 pub use self::export::{export, is_exact};
@@ -56,8 +55,8 @@ pub trait Origin {
     fn read_text(&self, path: &Path) -> Result<String, Fault>;
     /// Makes a program's path absolute, because a task runs in a directory of its own.
     fn find_program(&self, path: &str) -> Result<String, Fault>;
-    /// Checks a template's syntax, and returns the variables that it seems not to define.
-    fn check_template(&self, name: &str, text: &str) -> Result<BTreeSet<String>, String>;
+    /// Checks a template's syntax, and warns of names that seem mistyped.
+    fn check_template(&self, template: &Template) -> Result<(), String>;
     /// Checks and hashes a file of a VM.
     fn read_vm_file(&self, vm: &vm::VmSpec, part: vm::Part, path: &Path) -> Result<File, Fault>;
 }
@@ -92,8 +91,8 @@ impl Origin for Detached {
     }
 
     /// The engine can exhaust its process, so a server checks templates afterwards, in another.
-    fn check_template(&self, _: &str, _: &str) -> Result<BTreeSet<String>, String> {
-        Ok(BTreeSet::new())
+    fn check_template(&self, _: &Template) -> Result<(), String> {
+        Ok(())
     }
 
     fn read_vm_file(&self, _: &vm::VmSpec, part: vm::Part, _: &Path) -> Result<File, Fault> {

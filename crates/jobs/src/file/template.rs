@@ -1,13 +1,11 @@
 //! The `[template.NAME]` tables of a job's file.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use cairn_model::error::{Context, Fault};
 use cairn_model::limits::TEMPLATES_BYTES_MAX;
 use cairn_model::proto::v1::Template;
 use cairn_model::proto::v1::template::OnChange;
-use cairn_model::rules::template::INSTANCE_ATTRIBUTES;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use toml::Table;
@@ -54,19 +52,6 @@ fn read(name: &str, file: TemplateFile, origin: &dyn Origin, vars: &mut Vars) ->
     if text.len() > TEMPLATES_BYTES_MAX {
         return Err(Fault::new(format!("it has {} bytes; at most {TEMPLATES_BYTES_MAX}", text.len())));
     }
-    // The engine takes a variable that is set inside an `if` for undefined after it.
-    let is_set = |variable: &String| code(&text).any(|code| tokens(code).starts_with(&["set", variable]));
-    for unknown in
-        origin.check_template(name, &text).map_err(Fault::new)?.into_iter().filter(|variable| !is_set(variable))
-    {
-        origin.warn(format!(
-            "the template {name} uses {unknown}, which is not defined; there are env, key, secret and service"
-        ));
-    }
-    for unknown in instance_attributes(&text).into_iter().filter(|it| !INSTANCE_ATTRIBUTES.contains(it)) {
-        let known = INSTANCE_ATTRIBUTES.join(", ");
-        origin.warn(format!("the template {name} uses .{unknown} of an instance, which has only {known}"));
-    }
     let (on_change, signal) = match file.on_change.as_deref() {
         None | Some("restart") => (OnChange::Restart, String::new()),
         Some("none") => (OnChange::Nothing, String::new()),
@@ -91,7 +76,7 @@ fn read(name: &str, file: TemplateFile, origin: &dyn Origin, vars: &mut Vars) ->
         |value| Fault::new(format!("mode = {value}: write octal digits in quotes, up to \"777\", such as \"644\""));
     let mode = file.mode.map(|value| octal(&value).ok_or_else(|| wrong(value))).transpose()?.unwrap_or(0);
     let (name, on_change, owner) = (name.into(), on_change.into(), file.owner);
-    Ok(Template {
+    let template = Template {
         name,
         text,
         on_change,
@@ -103,7 +88,9 @@ fn read(name: &str, file: TemplateFile, origin: &dyn Origin, vars: &mut Vars) ->
         optional_secrets,
         owner,
         mode,
-    })
+    };
+    origin.check_template(&template).map_err(Fault::new)?;
+    Ok(template)
 }
 
 /// The calls of a function whose first argument is a quoted text: that text, and whether more arguments follow. The
@@ -122,67 +109,6 @@ fn calls<'a>(text: &'a str, function: &'a str) -> impl Iterator<Item = (&'a str,
     })
 }
 
-/// The attributes that a template reads from `service("a")`: by an index, a filter, or the variable of a loop.
-fn instance_attributes(text: &str) -> BTreeSet<&str> {
-    let mut found = BTreeSet::new();
-    // The variables of the open loops, each with whether it is an instance.
-    let mut loops = Vec::new();
-    for tokens in code(text).map(tokens) {
-        match tokens[..] {
-            ["for", variable, "in", ref list @ ..] => loops.push((variable, matches!(list, ["service", "(", _, ")"]))),
-            ["for", ..] => loops.push(("", false)),
-            ["endfor"] => _ = loops.pop(),
-            _ => {}
-        }
-        let is_instance = |variable| loops.iter().rfind(|it| it.0 == variable).is_some_and(|it| it.1);
-        for at in (0..tokens.len()).filter(|at| tokens[..*at].last() != Some(&".")) {
-            if let ["service", "(", _, ")", ref filters @ ..] = tokens[at..] {
-                found.extend(filtered_attributes(filters));
-            }
-            found.extend(match tokens[at..] {
-                ["service", "(", _, ")", "[", _, "]", ".", attribute, ..] => Some(attribute),
-                [variable, ".", attribute, ..] if is_instance(variable) => Some(attribute),
-                _ => None,
-            });
-        }
-    }
-    found
-}
-
-/// The attributes that a chain of filters names, up to the first filter that changes the items.
-fn filtered_attributes<'a>(chain: &[&'a str]) -> Vec<&'a str> {
-    let ["|", chain @ ..] = chain else { return Vec::new() };
-    let mut found = Vec::new();
-    for filter in chain.split(|token| *token == "|") {
-        if let ["selectattr" | "rejectattr" | "groupby", "(", path, ..] | [_, "(", "attribute", "=", path, ..] = filter
-        {
-            found.extend(path.strip_prefix(['"', '\'']).and_then(|path| path.split(['"', '\'', '.']).next()));
-        }
-        if !matches!(filter, ["selectattr" | "rejectattr" | "sort" | "unique" | "reverse" | "list", ..]) {
-            break;
-        }
-    }
-    found
-}
-
-/// Splits the inside of a tag into words, quoted texts and single characters.
-fn tokens(code: &str) -> Vec<&str> {
-    let is_word = |it: char| it.is_alphanumeric() || it == '_';
-    let mut rest = code.trim_matches(['+', '-']);
-    let next = || {
-        rest = rest.trim_start();
-        let end = match rest.chars().next()? {
-            quote @ ('"' | '\'') => rest[1..].find(quote).map(|at| at + 2),
-            first if is_word(first) => rest.find(|it| !is_word(it)),
-            other => Some(other.len_utf8()),
-        };
-        let (token, after) = rest.split_at(end.unwrap_or(rest.len()));
-        rest = after;
-        Some(token)
-    };
-    std::iter::from_fn(next).collect()
-}
-
 /// The expressions and statements of a template, without its comments and its plain text.
 fn code(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
@@ -197,21 +123,4 @@ fn code(mut text: &str) -> impl Iterator<Item = &str> {
             }
         }
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_attributes_of_instances_are_collected() {
-        let text =
-            "{{ service('db')[0].adress }} {%- for it in service('web') -%} it.text {{ it.ports.admin ~ 'it.é' }}
-            {% for it in others %}{{ it.shadowed }}{% endfor %} {{ env.it.other ~ it.hots }} {% endfor %} {{ it.after }}
-            {% for it in service('web') | map(attribute='ports') %}{{ it.admin }}{% endfor %} {{ → ' }}";
-        assert_eq!(Vec::from_iter(instance_attributes(text)), ["adress", "hots", "ports"]);
-        let text =
-            "{{ service('a') | selectattr('b') | sort(attribute=c) | map(attribute='d.e') | map(attribute='f') }}";
-        assert_eq!(Vec::from_iter(instance_attributes(text)), ["b", "d"]);
-    }
 }

@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use cairn_model::proto::v1::health_check::Way;
 use cairn_model::proto::v1::template::OnChange;
 use cairn_model::proto::v1::{Port, Secret, Update};

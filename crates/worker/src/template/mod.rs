@@ -1,6 +1,8 @@
 //! Renders a task's templates with MiniJinja, and follows their inputs while its attempt runs.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub mod trial;
+
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -42,6 +44,9 @@ struct Job {
     is_check: bool,
     #[prost(message, repeated, tag = "7")]
     secrets: Vec<SecretValue>,
+    /// With `is_check`: gives the warnings of a [`trial`] as each template's text.
+    #[prost(bool, tag = "8")]
+    is_trial: bool,
 }
 
 /// Runs an encoded job, and returns the texts or the first error as JSON. A template can exhaust the caller's stack,
@@ -54,7 +59,8 @@ pub fn run_job(job: &[u8]) -> io::Result<Vec<u8>> {
     let keys: Keys = Arc::new(job.keys.into_iter().map(|key| (key.name, key.value)).collect());
     let env: Vec<_> = job.env.into_iter().map(|it| (it.name, it.value)).collect();
     let texts = job.templates.iter().map(|template| match job.is_check {
-        true => check_syntax(&template.name, &template.text).map(|_| String::new()),
+        true if job.is_trial => Ok(trial::run(template)),
+        true => check_syntax(&template.name, &template.text).map(|()| String::new()),
         false if binary_file(template, &job.secrets).is_some() => Ok(String::new()),
         false => render_one(template, &keys, &job.secrets, (&job.namespace, &env), job.is_strict),
     });
@@ -82,6 +88,7 @@ pub(crate) fn render(
         keys: inputs.keys,
         secrets: inputs.secrets,
         is_check: false,
+        is_trial: false,
         env: env.iter().cloned().map(|(name, value)| EnvVar { name, value }).collect(),
         namespace: namespace::of(&request.launch.name).into(),
         // `update.before` shares its templates with instances, and lacks their volumes. Only instances have a health check.
@@ -142,13 +149,9 @@ fn engine() -> Environment<'static> {
     engine
 }
 
-/// Checks the syntax of a template. Returns the names that it uses, and that it does not seem to define.
-pub fn check_syntax(name: &str, text: &str) -> Result<BTreeSet<String>, String> {
-    let engine = engine();
-    let template = engine.template_from_named_str(name, text).map_err(|error| error.to_string())?;
-    let is_known =
-        |name: &str| ["env", "key", "secret", "service"].contains(&name) || engine.globals().any(|(it, _)| it == name);
-    Ok(template.undeclared_variables(false).into_iter().filter(|name| !is_known(name)).collect())
+/// Checks the syntax of a template.
+pub fn check_syntax(name: &str, text: &str) -> Result<(), String> {
+    engine().template_from_named_str(name, text).map(drop).map_err(|error| error.to_string())
 }
 
 fn render_one(
