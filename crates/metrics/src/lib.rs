@@ -134,6 +134,8 @@ pub struct Metrics {
     pub log_lines_shipped: Count,
     /// Places where output was lost before the collector took it.
     pub log_gaps: Count,
+    /// Lines of output that the collector has refused for good.
+    pub log_lines_dropped: Count,
     /// Failed calls to the collector of output.
     pub log_export_failures: Count,
     #[doc(hidden)]
@@ -141,9 +143,17 @@ pub struct Metrics {
     /// Set at the start of a node that sends traces.
     #[doc(hidden)]
     pub tracer: OnceLock<Arc<tracer::Tracer>>,
+    #[doc(hidden)]
+    pub log_trouble: logs::Trouble,
 }
 
 impl Metrics {
+    /// Why the collector has taken no output for a while; empty if it takes it.
+    #[doc(hidden)]
+    pub fn log_shipping_error(&self) -> String {
+        self.log_trouble.lasting()
+    }
+
     /// Registers all metrics, at zero.
     pub fn new() -> Arc<Self> {
         let mut registry = Registry::with_prefix("cairn");
@@ -185,12 +195,14 @@ impl Metrics {
             last_backup: add(r, "backup_last_timestamp_seconds", "When it sent the last; 0 if none since its start"),
             log_lines_shipped: add(r, "log_lines_shipped", "Lines of output that the collector has taken"),
             log_gaps: add(r, "log_gaps", "Places where output was lost before the collector took it"),
+            log_lines_dropped: add(r, "log_lines_dropped", "Lines of output that the collector has refused for good"),
             log_export_failures: add(r, "log_export_failures", "Failed calls to the collector of output"),
             spans_dropped: add(r, "spans_dropped", "Spans that did not reach the collector"),
             streams: Streams::default(),
             watches: Arc::default(),
             history: history::History::default(),
             tracer: OnceLock::new(),
+            log_trouble: logs::Trouble::default(),
             registry,
         })
     }

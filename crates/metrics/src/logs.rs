@@ -1,13 +1,14 @@
 //! Sends lines of tasks' output to a collector, as OTLP logs over gRPC.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_model::error::Repeats;
 use cairn_model::ids::{ClusterId, NodeId};
 use cairn_model::io::{Channel, ChannelError, Clock, Io};
 use cairn_model::lines::Line;
-use cairn_model::rules::namespace;
+use cairn_model::rules::{namespace, task};
+use cairn_model::time::Monotonic;
 use opentelemetry_proto::tonic::collector::logs::v1::ExportLogsServiceRequest;
 use opentelemetry_proto::tonic::collector::logs::v1::logs_service_client::LogsServiceClient;
 use opentelemetry_proto::tonic::common::v1::AnyValue;
@@ -19,6 +20,36 @@ use tonic::{Code, Status};
 use crate::tracer::{THROTTLE_MAX, attributes, retry_after};
 
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the collector may fail before that is a problem.
+const TROUBLE_PATIENCE: Duration = Duration::from_secs(30);
+
+/// What has become of the entries of a call.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Exported {
+    /// The collector has taken all but so many. It does not say which those are.
+    Taken(usize),
+    /// It has refused the call for good, perhaps for one of its entries.
+    Refused,
+    /// They are to be sent again, after at least this pause.
+    Later(Duration),
+}
+
+/// Since when the collector has taken nothing, and why once that has lasted.
+#[derive(Debug, Default)]
+pub struct Trouble(Mutex<Option<(Monotonic, String)>>);
+
+impl Trouble {
+    fn note(&self, failure: Option<&str>, now: Monotonic) {
+        let mut trouble = self.0.lock().expect("no code panics while it holds the trouble");
+        let since = trouble.as_ref().map_or(now, |(since, _)| *since);
+        let has_lasted = now.since(since) >= TROUBLE_PATIENCE;
+        *trouble = failure.map(|why| (since, if has_lasted { task::cut(why, 200).into() } else { String::new() }));
+    }
+
+    pub(crate) fn lasting(&self) -> String {
+        self.0.lock().expect("no code panics while it holds the trouble").clone().unwrap_or_default().1
+    }
+}
 
 /// A line of an attempt, or the mark of a gap in its output.
 pub struct Entry {
@@ -51,25 +82,34 @@ impl LogExporter {
         Self { clock: io.clock.clone(), collector, cluster: cluster.hex(), worker, failures: Repeats::new() }
     }
 
-    /// Returns how many entries the collector has rejected for good, or the least pause before they are sent again.
-    pub async fn export(&self, entries: &[Entry]) -> Result<usize, Duration> {
+    /// Sends entries in one call, and notes in `trouble` whether the collector works.
+    pub async fn export(&self, entries: &[Entry], trouble: &Trouble) -> Exported {
         let resource_logs = entries.chunk_by(|a, b| a.attempt == b.attempt).map(|it| self.of_attempt(it)).collect();
         let mut client = LogsServiceClient::new(self.collector.clone());
         let reply = self.clock.timeout(EXPORT_TIMEOUT, client.export(ExportLogsServiceRequest { resource_logs })).await;
         let (why, result) = match reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))) {
-            Ok(reply) => match reply.into_inner().partial_success.filter(|it| it.rejected_log_records > 0) {
-                None => return Ok(0),
-                Some(it) => (it.error_message, Ok(entries.len().min(it.rejected_log_records as usize))),
-            },
-            Err(status) if status.code() == Code::InvalidArgument => (status.message().into(), Ok(entries.len())),
-            // OTLP would drop more. But an operator can correct a key or a pipeline, and the lines wait on disk.
-            Err(status) => (
-                format!("{:?}: {}", status.code(), ChannelError::explain(&status)),
-                Err(retry_after(&status).unwrap_or_default().min(THROTTLE_MAX)),
-            ),
+            Ok(reply) => {
+                let partial = reply.into_inner().partial_success.unwrap_or_default();
+                let rejected = usize::try_from(partial.rejected_log_records).unwrap_or(0).min(entries.len());
+                (partial.error_message, Exported::Taken(rejected))
+            }
+            Err(status) => (format!("{:?}: {}", status.code(), ChannelError::explain(&status)), verdict(&status)),
         };
-        let what = if result.is_ok() { "rejects lines; they are dropped" } else { "takes no lines; they wait on disk" };
-        if self.failures.is_news(what, self.clock.now()) {
+        let what = match result {
+            Exported::Taken(0) => "",
+            Exported::Taken(_) | Exported::Refused => "rejects lines; they are dropped",
+            Exported::Later(_) => "takes no lines; they wait on disk",
+        };
+        // A collector that takes only the marks of dropped lines does not work.
+        match result {
+            Exported::Taken(rejected) if rejected < entries.len() => {
+                if entries.iter().any(|entry| entry.position.is_some()) {
+                    trouble.note(None, self.clock.now());
+                }
+            }
+            _ => trouble.note(Some(if why.is_empty() { "it rejects all lines" } else { &why }), self.clock.now()),
+        }
+        if !what.is_empty() && self.failures.is_news(what, self.clock.now()) {
             tracing::warn!(why, "the log collector (--otlp-logs) {what}");
         }
         result
@@ -112,5 +152,17 @@ impl LogExporter {
             attributes: attributes(labels),
             ..LogRecord::default()
         }
+    }
+}
+
+/// OTLP names the codes that may be retried (OTLP Specification, "Failures"). A wrong key or pipeline is retried too: it
+/// is no fault of the lines, and an operator can correct it.
+fn verdict(status: &Status) -> Exported {
+    match (retry_after(status), status.code()) {
+        (Some(pause), _) => Exported::Later(pause.min(THROTTLE_MAX)),
+        (None, Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented | Code::NotFound) => {
+            Exported::Later(Duration::ZERO)
+        }
+        (None, _) => Exported::Refused,
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_metrics::Metrics;
-use cairn_metrics::logs::{Entry, LogExporter};
+use cairn_metrics::logs::{Entry, Exported, LogExporter};
 use cairn_model::backoff::Backoff;
 use cairn_model::ids::{ClusterId, Token};
 use cairn_model::io::{Clock, Io, Launcher};
@@ -29,6 +29,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(8);
 const BATCH_BYTES: usize = 1 << 20;
 /// What an entry weighs beside its text.
 const ENTRY_BYTES: usize = 200;
+/// After so many refusals in a row, a refused call is dropped whole. Halving a batch down to one line takes 14.
+const REFUSALS_MAX: u32 = 40;
 
 /// A stored format.
 #[derive(Clone, PartialEq, Message)]
@@ -168,19 +170,34 @@ impl Shipper {
     }
 
     async fn send(&self, unsent: &mut Vec<Entry>) -> Result<(), Duration> {
+        // A refused call is halved until the lines that cause it stand alone.
+        let (mut count_max, mut refusals) = (usize::MAX, 0);
         while !unsent.is_empty() {
             let sums = unsent.iter().scan(0, |sum, entry| {
                 *sum += weight(entry);
                 Some(*sum)
             });
-            let count = sums.take_while(|sum| *sum <= BATCH_BYTES).count();
-            let rejected = self
-                .exporter
-                .export(&unsent[..count])
-                .await
-                .inspect_err(|_| _ = self.metrics.log_export_failures.inc())?;
+            let count = sums.take_while(|sum| *sum <= BATCH_BYTES).count().min(count_max);
+            let rejected = match self.exporter.export(&unsent[..count], &self.metrics.log_trouble).await {
+                Exported::Later(pause) => {
+                    self.metrics.log_export_failures.inc();
+                    return Err(pause);
+                }
+                Exported::Refused if count > 1 && refusals < REFUSALS_MAX => {
+                    refusals += 1;
+                    count_max = count / 2;
+                    continue;
+                }
+                Exported::Refused => count,
+                Exported::Taken(rejected) => {
+                    refusals = 0;
+                    rejected
+                }
+            };
+            count_max = count_max.saturating_mul(2);
             let lines: Vec<Entry> = unsent.drain(..count).filter(|entry| entry.position.is_some()).collect();
             self.metrics.log_lines_shipped.inc_by(lines.len().saturating_sub(rejected) as u64);
+            self.metrics.log_lines_dropped.inc_by(rejected.min(lines.len()) as u64);
             self.metrics.log_gaps.inc_by((count - lines.len()) as u64);
             // The collector does not say which lines. A mark that it rejects gets no further one.
             for same in lines.chunk_by(|a, b| a.attempt == b.attempt).filter(|_| rejected > 0) {
