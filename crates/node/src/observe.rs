@@ -57,7 +57,11 @@ pub(crate) async fn watch_certificate(io: Io) {
 fn warn_of_expiry(io: &Io, warned: &mut Option<i64>) {
     let left = io.certificate_seconds().filter(|seconds| *seconds < CERTIFICATE_WARNING.as_secs().cast_signed());
     let days = left.map(|seconds| seconds.div_euclid(86_400));
+    let certificate = || Some(io.network.expiring_certificate()).filter(|other| !other.is_empty());
     match days.filter(|_| std::mem::replace(warned, days) != days) {
+        Some(days_left) if let Some(certificate) = certificate() => {
+            tracing::warn!(days_left, certificate, "a certificate that this member relies on expires; replace it")
+        }
         Some(..0) => {
             tracing::error!("this member's certificate has expired: new connections fail; replace its files")
         }

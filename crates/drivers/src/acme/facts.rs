@@ -59,17 +59,21 @@ fn read(text: &str) -> Result<CertificateFacts, &'static str> {
     if !names.iter().flat_map(|name| name.bytes()).all(|byte| byte.is_ascii_alphanumeric() || b"-_.*".contains(&byte)) {
         return Err("one of its names is no DNS name");
     }
+    // Some chains end in a cross-signed root that had expired before they were issued, and that clients pass over.
+    let validity = certificate.validity();
+    let issuers = chain.iter().skip(1).filter_map(|der| x509_parser::parse_x509_certificate(der).ok());
+    let ends = issuers.map(|(_, issuer)| issuer.validity().not_after).filter(|end| *end > validity.not_before);
+    let not_after = ends.fold(validity.not_after, Ord::min);
     match CertifiedKey::from_der(chain, key, &crypto::ring::default_provider()) {
         Ok(_) => {}
         Err(Error::InconsistentKeys(_)) => return Err("the key is not that of its first certificate"),
         Err(_) => return Err("its key is none of RSA with 2048 to 4096 bits, P-256, P-384 and Ed25519"),
     }
     let millis = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0) * 1_000;
-    let validity = certificate.validity();
     Ok(CertificateFacts {
         names,
         not_before_ms: millis(validity.not_before),
-        not_after_ms: millis(validity.not_after),
+        not_after_ms: millis(not_after),
         error: String::new(),
     })
 }

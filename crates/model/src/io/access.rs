@@ -321,6 +321,10 @@ impl Network for Guarded {
     fn certificate_expiry(&self) -> Option<crate::time::WallTime> {
         self.network.certificate_expiry()
     }
+
+    fn expiring_certificate(&self) -> String {
+        self.network.expiring_certificate()
+    }
 }
 
 struct GuardedListener {

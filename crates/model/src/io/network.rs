@@ -143,9 +143,15 @@ pub trait Network: Send + Sync + 'static {
         None
     }
 
-    /// When this node's certificate expires, if it has one.
+    /// When this node's certificate expires, if it has one, or a certificate of its chain or a CA before that.
     fn certificate_expiry(&self) -> Option<WallTime> {
         None
+    }
+
+    /// Names the certificate that expires then. Empty for the node's own.
+    #[doc(hidden)]
+    fn expiring_certificate(&self) -> String {
+        String::new()
     }
 }
 

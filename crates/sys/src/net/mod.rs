@@ -1,6 +1,7 @@
 //! The TCP network: listeners, and channels over tonic's transport.
 
 mod bundle;
+mod expiry;
 pub(crate) mod failure;
 mod http2;
 mod issuing;
@@ -98,7 +99,11 @@ impl Network for Sockets {
     }
 
     fn certificate_expiry(&self) -> Option<WallTime> {
-        Some(self.tls.as_ref()?.settings().shown.as_ref()?.expiry)
+        Some(self.tls.as_ref()?.settings().first_expiry.as_ref()?.0)
+    }
+
+    fn expiring_certificate(&self) -> String {
+        self.tls.as_ref().and_then(|tls| Some(tls.settings().first_expiry.clone()?.1)).unwrap_or_default()
     }
 
     fn connect(&self, address: &Address) -> Channel {

@@ -20,6 +20,7 @@ use tokio_rustls::server::TlsStream;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use x509_parser::parse_x509_certificate;
 
+use super::expiry::{self, Expiry};
 use super::{CONNECT_TIMEOUT, root};
 
 /// How long a client may take to complete the handshake.
@@ -38,6 +39,8 @@ pub(super) struct Settings {
     pub(super) trusted: ClientTlsConfig,
     /// The server's certificate; `None` in a client.
     pub(super) shown: Option<Shown>,
+    /// [`Tls::of`] sets it.
+    pub(super) first_expiry: Option<Expiry>,
 }
 
 impl Tls {
@@ -57,7 +60,7 @@ impl Tls {
             .tls_config(trusted.clone())
             .map_err(|error| root(&error).to_string())
             .context(what)?;
-        Ok(Self::of(Settings { authorities: authorities.into(), trusted, shown: None }))
+        Ok(Self::of(Settings { authorities: authorities.into(), trusted, shown: None, first_expiry: None }))
     }
 
     /// Adds the server's certificate chain and private key, both PEM-encoded.
@@ -120,7 +123,9 @@ impl Tls {
         self.settings().authorities == authorities
     }
 
-    pub(super) fn of(settings: Settings) -> Self {
+    pub(super) fn of(mut settings: Settings) -> Self {
+        let shown = settings.shown.as_ref();
+        settings.first_expiry = shown.and_then(|it| expiry::first(&it.chain, &settings.authorities, &it.clients));
         Self(Arc::new(RwLock::new(Arc::new(settings))))
     }
 
@@ -166,6 +171,8 @@ pub(super) fn client_name<S>(stream: &TlsStream<S>) -> Option<ClientName> {
 pub(super) struct Shown {
     config: Arc<ServerConfig>,
     chain: Arc<[CertificateDer<'static>]>,
+    /// The CAs of clients' certificates, in PEM.
+    clients: Arc<str>,
     /// When the certificate expires.
     pub(super) expiry: WallTime,
 }
@@ -186,8 +193,8 @@ impl Shown {
         let mut config = builder.with_single_cert(chain.clone(), key).map_err(|error| error.to_string())?;
         config.alpn_protocols = PROTOCOLS.map(Vec::from).into();
         let (_, own) = parse_x509_certificate(&chain[0]).map_err(|error| format!("the certificate: {error}"))?;
-        let expiry = WallTime(own.validity().not_after.timestamp().max(0).cast_unsigned() * 1_000);
-        Ok(Self { config: Arc::new(config), chain: chain.into(), expiry })
+        let expiry = expiry::not_after(&own);
+        Ok(Self { config: Arc::new(config), chain: chain.into(), clients: clients.unwrap_or_default().into(), expiry })
     }
 
     /// Runs the server's side of the handshake, within its time limit.
