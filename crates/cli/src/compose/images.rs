@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cairn_drivers::source::build::BUILDERS;
 use cairn_jobs::file::image::ImageFile;
-use cairn_model::proto::v1::{ImageConfig, JobSpec, PulledImage};
+use cairn_model::proto::v1::{JobSpec, PulledImage};
 use cairn_model::rules::route::options_of;
 use jiff::SpanRelativeTo;
 
@@ -14,6 +14,7 @@ use super::cluster::Cluster;
 use super::service::Service;
 use crate::Failure;
 use crate::job::file::Local;
+use crate::package::known;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Policy {
@@ -55,15 +56,7 @@ fn digest(image: &PulledImage) -> &str {
 }
 
 fn of_job(spec: &JobSpec) -> Option<PulledImage> {
-    let image = options_of(spec)?.image()?.clone();
-    let config = spec.images.iter().find(|config| config.digest == image.digest).cloned();
-    Some(PulledImage {
-        name: image.name,
-        architecture: image.architecture,
-        config: config.or(Some(ImageConfig { digest: image.digest, json: String::new() })),
-        layers: image.layers,
-        ..PulledImage::default()
-    })
+    Some(known::pulled(spec, options_of(spec)?.image()?))
 }
 
 impl Cluster {

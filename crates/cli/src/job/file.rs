@@ -25,6 +25,35 @@ pub struct Vars {
     pub(crate) vars: Vec<(String, String)>,
 }
 
+/// When a tag is looked up.
+#[derive(Args)]
+pub struct Pull {
+    /// When to ask a registry what an image's tag means
+    #[arg(long, default_value = "always", value_name = "WHEN")]
+    pull: PullPolicy,
+}
+
+#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
+enum PullPolicy {
+    /// Once in each command
+    Always,
+    /// Only if no job of the namespace has that tag
+    Missing,
+}
+
+impl Pull {
+    /// Pins a job by this policy. The client is in the job's namespace.
+    pub(super) async fn pin(&self, local: &mut Local, client: &Client) -> Result<(), Failure> {
+        if self.pull == PullPolicy::Missing {
+            let job = &local.draft.spec.name;
+            for file in local.draft.packages.iter_mut().flat_map(|(_, package)| &mut package.image) {
+                file.kept = package::known::by_tag(client, job, file).await?;
+            }
+        }
+        local.pin(Some(client)).await
+    }
+}
+
 /// A job's file, and the values of its placeholders.
 #[derive(Args)]
 pub struct JobFile {
@@ -32,6 +61,8 @@ pub struct JobFile {
     file: PathBuf,
     #[command(flatten)]
     vars: Vars,
+    #[command(flatten)]
+    pull: Pull,
 }
 
 /// A job that was read, and the files that are to be uploaded for it.
@@ -47,7 +78,7 @@ impl JobFile {
         let mut local = Local::read(&self.file, &self.vars, connection)?;
         self.vars.check_used([&local])?;
         let client = connection.client()?.in_namespace(namespace::of(&local.draft.spec.name));
-        local.pin(Some(&client)).await?;
+        self.pull.pin(&mut local, &client).await?;
         let Draft { spec, keeps_count, .. } = &mut local.draft;
         let stored = if *keeps_count { Some(client.get_job(&spec.name).await?) } else { None };
         let replaces = stored.map(|stored| keep_count(spec, &stored));
@@ -87,10 +118,15 @@ impl Local {
     /// Completes and checks the specification; see [`package::pin`]. The client is in the job's namespace.
     pub(crate) async fn pin(&mut self, client: Option<&Client>) -> Result<(), Failure> {
         let Draft { spec, packages, .. } = &mut self.draft;
+        // A second call finds nothing left to pin.
+        let packages = std::mem::take(packages);
         for JobStep { name, task, options, .. } in &mut spec.steps {
             if let Some(((_, package), task)) = packages.iter().find(|(step, _)| step == name).zip(task.as_mut()) {
                 self.sources.extend(package::pin(package, client, task, options, &mut spec.images).await?);
             }
+        }
+        if let Some(client) = client.filter(|_| packages.iter().any(|(_, package)| package.image.is_some())) {
+            package::known::keep_digests(spec, &client.get_job(&spec.name).await?);
         }
         if spec.encoded_len() > JOB_SPEC_BYTES_MAX {
             spec.images.clear();

@@ -35,7 +35,47 @@ pub struct Reference {
     login: Option<File>,
 }
 
+/// What a name means in its registry.
+pub struct Resolved {
+    /// The digest of the manifest for the platform.
+    pub manifest: String,
+    /// The digest of the index that lists it, if there is one.
+    pub index: Option<String>,
+    /// The manifest, if it has been read.
+    content: Option<Manifest>,
+}
+
+/// An image's manifest, or an index of manifests (OCI Image Format Specification 1.1).
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+struct Manifest {
+    config: Descriptor,
+    layers: Vec<Descriptor>,
+    manifests: Option<Vec<Descriptor>>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+struct Descriptor {
+    digest: String,
+    platform: Platform,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+struct Platform {
+    os: String,
+    architecture: String,
+    variant: String,
+}
+
+/// Whether a name is that of a file, or of a daemon's image on this machine.
+pub fn is_local(name: &str) -> bool {
+    FILE_TRANSPORTS.iter().chain(&DAEMON_TRANSPORTS).any(|transport| name.starts_with(transport))
+}
+
 /// What an image is at one moment.
+#[derive(Clone)]
 pub struct Description {
     /// The manifest's digest with its algorithm, as in `sha256:<hex>`.
     pub digest: String,
@@ -46,7 +86,7 @@ pub struct Description {
 }
 
 /// The parts of an OCI image configuration that Cairn reads.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
     /// The operating system, such as `linux`; empty if the image names none.
@@ -58,7 +98,7 @@ pub struct Config {
 }
 
 /// An image's execution defaults: the `config` object of its OCI configuration.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Process {
     /// The program and the arguments that come before `cmd`.
@@ -82,7 +122,7 @@ pub struct Process {
 }
 
 /// An image's own health check. Times are in nanoseconds, and 0 stands for Docker's default.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Healthcheck {
     /// `CMD` and a command, `CMD-SHELL` and a text, or `NONE`.
@@ -130,7 +170,7 @@ impl Reference {
     }
 
     fn is_local(&self) -> bool {
-        FILE_TRANSPORTS.iter().chain(&DAEMON_TRANSPORTS).any(|transport| self.name.starts_with(transport))
+        is_local(&self.name)
     }
 
     fn host(&self) -> Option<&str> {
@@ -142,7 +182,7 @@ impl Reference {
     fn source(&self, digest: Option<&str>) -> String {
         let (tagged, own) = self.name.split_once('@').map_or((&*self.name, None), |(name, own)| (name, Some(own)));
         let repository = tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(tagged, |(name, _)| name);
-        match own.or(digest) {
+        match digest.or(own) {
             Some(digest) => format!("docker://{repository}@{digest}"),
             None => format!("docker://{tagged}"),
         }
@@ -168,25 +208,49 @@ impl Reference {
         })
     }
 
-    /// Asks the registry about the image, and downloads no layer. `None` for an image on this machine.
-    pub fn inspect(&self) -> io::Result<Option<Description>> {
-        #[derive(Deserialize)]
-        #[serde(rename_all = "PascalCase")]
-        struct Summary {
-            digest: String,
-            layers: Option<Vec<String>>,
-        }
-        if self.is_local() {
-            return Ok(None);
-        }
-        let inspect = |options: &[&str], digest| {
-            self.skopeo("inspect", &[options, &["--retry-times=2", &self.source(digest)]].concat(), INSPECT_TIMEOUT)
+    fn read_raw(&self, options: &[&str], digest: Option<&str>) -> io::Result<Vec<u8>> {
+        let source = self.source(digest);
+        self.skopeo("inspect", &[options, &["--raw", "--retry-times=2", &source]].concat(), INSPECT_TIMEOUT)
+    }
+
+    /// Asks the registry what the name means, in one request for a manifest.
+    pub fn resolve(&self) -> io::Result<Resolved> {
+        let raw = self.read_raw(&[], None)?;
+        let own = format!("sha256:{}", crate::storage::user_files::digest_of(&raw));
+        let content: Manifest = parse(&raw)?;
+        let Some(listed) = &content.manifests else {
+            return Ok(Resolved { manifest: own, index: None, content: Some(content) });
         };
-        let summary: Summary = parse(&inspect(&["--no-tags"], None)?)?;
-        // Without `--raw`, it lacks what Docker adds to the OCI's configuration.
-        let config = inspect(&["--config", "--raw"], Some(&summary.digest))?;
-        let layers = summary.layers.iter().flatten().map(|layer| hash_of(layer)).collect::<io::Result<_>>()?;
-        Ok(Some(Description { digest: summary.digest, layers, config: parse(&config)? }))
+        let is_wanted = |it: &&Descriptor| it.platform.os == "linux" && it.platform.architecture == self.architecture;
+        // Every CPU of an architecture runs its first variant.
+        let found = listed.iter().filter(is_wanted).min_by_key(|it| !["", "v1", "v8"].contains(&&*it.platform.variant));
+        // An index may have one image without a platform.
+        let only = listed.iter().find(|it| it.platform.architecture.is_empty());
+        let Some(found) = found.or(only) else {
+            let platforms = listed.iter().map(|it| format!("{}/{}", it.platform.os, it.platform.architecture));
+            let platforms = Vec::from_iter(platforms.filter(|it| it != "unknown/unknown")).join(", ");
+            return Err(io::Error::other(format!(
+                "it has no image for linux/{}, but for {platforms:.300}",
+                self.architecture
+            )));
+        };
+        hash_of(&found.digest)?;
+        Ok(Resolved { manifest: found.digest.clone(), index: Some(own), content: None })
+    }
+
+    /// Reads the manifest and the configuration of what [`Self::resolve`] has found, and no layer.
+    pub fn inspect(&self, resolved: &Resolved) -> io::Result<Description> {
+        let digest = Some(&*resolved.manifest);
+        let manifest = match &resolved.content {
+            Some(manifest) => manifest.clone(),
+            None => parse(&self.read_raw(&[], digest)?)?,
+        };
+        if manifest.config.digest.is_empty() {
+            return Err(io::Error::other("it is no container image: its manifest names no configuration"));
+        }
+        let layers = manifest.layers.iter().map(|layer| hash_of(&layer.digest)).collect::<io::Result<_>>()?;
+        let config = parse(&self.read_raw(&["--config"], digest)?)?;
+        Ok(Description { digest: resolved.manifest.clone(), layers, config })
     }
 
     /// Downloads the layers `wanted` of the image that [`Self::inspect`] has found, and no others.
@@ -215,15 +279,6 @@ impl Reference {
 
     /// Reads an image of this machine. Returns it with all its layers.
     pub fn read_local(&self) -> io::Result<(Description, Vec<Held>)> {
-        #[derive(Deserialize)]
-        struct Manifest {
-            config: Descriptor,
-            layers: Vec<Descriptor>,
-        }
-        #[derive(Deserialize)]
-        struct Descriptor {
-            digest: String,
-        }
         let temporary = tempfile::tempdir()?;
         let dir: &Path = temporary.path();
         self.skopeo("copy", &["--quiet", &self.name, &format!("dir:{}", dir.display())], COPY_TIMEOUT)?;

@@ -68,6 +68,11 @@ pub fn digest(path: &Path) -> io::Result<(String, u64)> {
     digest_part(path, WHOLE)
 }
 
+/// The SHA-256 of bytes, in hexadecimal.
+pub(crate) fn digest_of(bytes: &[u8]) -> String {
+    transfer::hex(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref())
+}
+
 /// The SHA-256 of a range of a file, in hexadecimal, and how much of the range the file has.
 pub fn digest_part(path: &Path, range: Range<u64>) -> io::Result<(String, u64)> {
     let mut digest = ring::digest::Context::new(&ring::digest::SHA256);

@@ -26,7 +26,8 @@ pub struct ImageFile {
     pub entrypoint: Option<Vec<String>>,
     /// USER or USER:GROUP. Default: the image's.
     pub user: Option<String>,
-    /// "linux/amd64" or "linux/arm64"; only such workers run it. Default: that of your machine.
+    /// "linux/amd64" or "linux/arm64"; only such workers run it. Default: that of your machine, or the workers' if none has
+    /// that.
     pub platform: Option<String>,
     /// With false, the program is process 1: it gets only the signals that it handles, and must reap orphans. Default:
     /// true.
