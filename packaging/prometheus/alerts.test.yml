@@ -109,6 +109,16 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: cairn-bad, instance: n1 }
             exp_annotations: { summary: "The certificate of n1 expires within 14 days. Replace its files." }
+  - interval: 1m
+    input_series:
+      - { series: 'cairn_log_lines_dropped_total{job="cairn-good",instance="n1"}', values: 3x30 }
+      - { series: 'cairn_log_lines_dropped_total{job="cairn-bad",instance="n1"}', values: 0+1x30 }
+    alert_rule_test:
+      - alertname: CairnLogLinesDropped
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: cairn-bad, instance: n1 }
+            exp_annotations: { summary: "The collector refuses lines from n1. The node's log has the reason." }
   # The list of problems: one cluster for each kind.
   - interval: 1m
     input_series:
@@ -124,6 +134,8 @@ tests:
       - { series: 'cairn_problem{job="overloaded",instance="n1",kind="overloaded",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="member_behind",instance="n1",kind="member_behind",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="certificate_expires",instance="n1",kind="certificate_expires",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="token_expires",instance="n1",kind="token_expires",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="logs_unshipped",instance="n1",kind="logs_unshipped",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="backup_stale",instance="n1",kind="backup_stale",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="restore_held",instance="n1",kind="restore_held",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="volume_backup",instance="n1",kind="volume_backup",name="x"}', values: 1x30 }
@@ -225,7 +237,17 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: { severity: warning, job: certificate_expires, name: x }
-            exp_annotations: { summary: "The certificate of member x expires within 14 days." }
+            exp_annotations: { summary: "A certificate that member x relies on expires within 14 days." }
+      - alertname: CairnTokenExpires
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: token_expires, name: x }
+            exp_annotations: { summary: "The x expires soon." }
+      - alertname: CairnLogsUnshipped
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: logs_unshipped, name: x }
+            exp_annotations: { summary: "The collector takes no output from worker x." }
       - alertname: CairnBackupStale
         eval_time: 20m
         exp_alerts:

@@ -74,7 +74,17 @@ groups:
         expr: max by (job, name) (cairn_problem{kind="certificate_expires"})
         for: 5m
         labels: { severity: warning }
-        annotations: { summary: "The certificate of member {{ $labels.name }} expires within 14 days." }
+        annotations: { summary: "A certificate that member {{ $labels.name }} relies on expires within 14 days." }
+      - alert: CairnTokenExpires
+        expr: max by (job, name) (cairn_problem{kind="token_expires"})
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "The {{ $labels.name }} expires soon." }
+      - alert: CairnLogsUnshipped
+        expr: max by (job, name) (cairn_problem{kind="logs_unshipped"})
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "The collector takes no output from worker {{ $labels.name }}." }
       - alert: CairnBackupStale
         expr: max by (job, name) (cairn_problem{kind="backup_stale"})
         for: 10m
@@ -228,6 +238,10 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "More than 5% of the calls to {{ $labels.instance }} fail." }
+      - alert: CairnLogLinesDropped
+        expr: increase(cairn_log_lines_dropped_total[15m]) > 0
+        labels: { severity: warning }
+        annotations: { summary: "The collector refuses lines from {{ $labels.instance }}. The node's log has the reason." }
       - alert: CairnWorkerCertificateExpires
         expr: cairn_certificate_expiry_days < 14 unless cairn_raft_voters
         for: 5m

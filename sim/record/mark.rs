@@ -45,6 +45,7 @@ pub const MARKS: &[&str] = &[
     "a damaged blob was discarded",
     "a damaged state was rebuilt from the log",
     "a database whose making was cut short was made anew",
+    "a deploy superseded an older one",
     "a disk rotted under a running node",
     "a download was retried",
     "a follower campaigned early, because its leader refused a connection",

@@ -3,9 +3,9 @@
 use super::secured::Secured;
 use super::*;
 
-const SERVICE: &str = "run = 'always'\ncommand = ['sleep', '600']\nupdate.min_healthy = '100ms'";
+pub const SERVICE: &str = "run = 'always'\ncommand = ['sleep', '600']\nupdate.min_healthy = '100ms'";
 
-fn write(cluster: &Secured, path: &str, keys: &str) {
+pub fn write(cluster: &Secured, path: &str, keys: &str) {
     let (dir, name) = path.rsplit_once('/').unwrap();
     fs::create_dir_all(cluster.path(dir)).unwrap();
     fs::write(cluster.path(path) + ".toml", format!("name = '{name}'\n{keys}")).unwrap();

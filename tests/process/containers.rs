@@ -43,7 +43,8 @@ impl Harbour {
                  --config.workingdir /www --config.stopsignal SIGUSR1 --config.entrypoint /entrypoint --config.cmd serve",
         );
         let mut registry = Command::new("docker-registry");
-        let child = registry.args(["serve", &cluster.path("registry.yml")]).stdout(Stdio::null()).stderr(Stdio::null());
+        let requests = fs::File::create(cluster.path("requests")).unwrap();
+        let child = registry.args(["serve", &cluster.path("registry.yml")]).stdout(requests).stderr(Stdio::null());
         let registry = Running { child: child.spawn().unwrap(), address };
         until("the registry listens", || TcpStream::connect(&registry.address).is_ok());
         cluster.root().does("kv put /secrets/registry ann:sesame");
@@ -76,6 +77,45 @@ fn processes(text: &str) -> Vec<String> {
     };
     let pids = fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     pids.filter(|pid| has(pid, "cmdline") || has(pid, "environ")).collect()
+}
+
+#[test]
+fn an_apply_asks_once_for_a_tag_and_ignores_a_new_index() {
+    let harbour = Harbour::start(&[]);
+    let (cluster, root, registry) = (&harbour.cluster, harbour.cluster.root(), &harbour.registry.address);
+    harbour.push("one");
+    // As each build with an attestation does, it gives the tag a new index of the same image.
+    let push_index = |build: u32| {
+        let layout: Value = serde_json::from_str(&cluster.shell("cat oci/index.json")).unwrap();
+        let is_web = |it: &&Value| it["annotations"]["org.opencontainers.image.ref.name"] == "web";
+        let mut manifest = layout["manifests"].as_array().unwrap().iter().find(is_web).unwrap().clone();
+        let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+        manifest["platform"] = serde_json::json!({ "os": "linux", "architecture": architecture });
+        manifest["annotations"]["build"] = build.to_string().into();
+        let kind = "application/vnd.oci.image.index.v1+json";
+        let index = serde_json::json!({ "schemaVersion": 2, "mediaType": kind, "manifests": [manifest] });
+        cluster.shell(&format!(
+            "curl -sSf --noproxy '*' -u ann:sesame -X PUT -H 'Content-Type: {kind}' -d '{index}' {registry}/v2/shop/web/manifests/1"
+        ));
+    };
+    let image = format!("image = {{ name = '{registry}/shop/web:1', credentials = '{{key:/secrets/registry}}' }}");
+    let add = |name: &str| apply::write(cluster, &format!("jobs/{name}"), &format!("run = '@yearly'\n{image}"));
+    let apply = |options: &str| {
+        let requests = || fs::read_to_string(cluster.path("requests")).unwrap().matches("GET /v2/shop/web/").count();
+        let before = requests();
+        let jobs = root.json(&format!("apply {}{options}", cluster.path("jobs")))["jobs"].take();
+        (jobs.as_array().unwrap().iter().filter(|job| job["action"] != "none").count(), requests() - before)
+    };
+    push_index(1);
+    add("a");
+    add("b");
+    assert_eq!(apply("").0, 2);
+    push_index(2);
+    assert_eq!(apply(""), (0, 1));
+    harbour.push("two");
+    add("c");
+    assert_eq!(apply(" --pull missing"), (1, 0));
+    assert_eq!(apply("").0, 3);
 }
 
 #[test]

@@ -42,3 +42,30 @@ fn a_pipeline_deploys_and_reads_the_failure_of_a_bad_version() {
         assert_eq!(call("PUT jobs/once?wait=60", r#"{"command": ["true"]}"#, "200")["run"], 1);
     }
 }
+
+#[test]
+fn a_key_makes_a_change_safe_to_repeat_and_its_deploy_can_be_awaited() {
+    let cluster = Secured::start(&[]);
+    let call = |line: &str, headers: &str, body: &str, status: &str| -> Value {
+        let headers = format!("Authorization: Bearer {CLUSTER_TOKEN}\r\n{headers}");
+        let answer = http(&cluster.server.address, line, &headers, body);
+        assert_eq!(&answer[9..12], status, "{line}: {answer}");
+        serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap()
+    };
+    let gate = cluster.path("gate");
+    let job = format!("run = '@yearly'\ncommand = ['sh', '-c', 'until test -e {gate}; do sleep 0.1; done']");
+    call("PUT /v1/jobs/report", "", &job, "200");
+    let keyed = "Idempotency-Key: one\r\nPrefer: respond-async\r\n";
+    let first = call("POST /v1/jobs/report/trigger?note=nightly", keyed, "", "202");
+    let deploy = format!("GET /v1/deploys/{}", first["deploy"].as_str().unwrap());
+    assert_eq!(call(&format!("{deploy}?wait=1"), "", "", "202")["note"], "nightly");
+    fs::write(&gate, "").unwrap();
+    assert_eq!(call(&format!("{deploy}?wait=60"), "", "", "200")["state"], "succeeded");
+    assert_eq!(call("POST /v1/jobs/report/trigger?note=nightly&wait=60", keyed, "", "200")["run"], first["run"]);
+    call("POST /v1/jobs/report/pause", keyed, "", "409");
+    assert_eq!(call("GET /v1/jobs/report/status", "", "", "200")["runs"].as_array().unwrap().len(), 1);
+
+    let submit = || call("POST /v1/tasks", "Idempotency-Key: two\r\n", "command = ['true']", "200")["id"].clone();
+    assert_eq!(submit(), submit());
+    call("POST /v1/tasks", "Idempotency-Key: two\r\n", "command = ['false']", "409");
+}

@@ -12,7 +12,7 @@ use super::monitoring::serve;
 use super::running::free_port;
 use super::*;
 
-/// The start of each line, after its namespace, job and instance.
+/// The start of each line, after its namespace, job and instance. It refuses any call with the line `poison`.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<String>>>);
 
@@ -25,7 +25,12 @@ impl LogsService for Collector {
         let text = |it: Option<AnyValue>| {
             if let Some(StringValue(text)) = it.unwrap().value { text } else { panic!("no text") }
         };
-        for logs in request.into_inner().resource_logs {
+        let all = request.into_inner().resource_logs;
+        let mut records = all.iter().flat_map(|it| &it.scope_logs).flat_map(|it| &it.log_records);
+        if records.any(|record| text(record.body.clone()) == "poison") {
+            return Err(tonic::Status::resource_exhausted("line too long"));
+        }
+        for logs in all {
             let labels = Vec::from_iter(logs.resource.unwrap().attributes.into_iter().take(3).map(|it| text(it.value)))
                 .join(" ");
             let records = logs.scope_logs.into_iter().flat_map(|scope| scope.log_records);
@@ -74,4 +79,23 @@ fn output_waits_for_its_collector_and_resumes_after_a_restart() {
             .contains(r#"cairn_task_memory_bytes{namespace="default",name="",task="idle""#)
     });
     cairn(&["task", "stop", "idle"]);
+}
+
+#[test]
+fn a_stalled_worker_is_a_problem_and_a_refused_line_is_dropped_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let url = format!("127.0.0.1:{}", free_port());
+    let server = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap", "--role", "server"]);
+    let options = ["--role", "worker", "--join", &server.address, "--otlp-logs", &url];
+    let worker = Running::member(dir.path(), "w1", "127.0.0.1:0", &options);
+    let cairn = |args: &[&str]| text(&run(&[&["--endpoints", &server.address], args].concat()).stdout);
+    cairn(&["run", "--", "sh", "-c", "seq 50; echo poison; seq 50"]);
+    let is_listed = || cairn(&["cluster", "status", "--check", "-o", "simple"]).contains("logs_unshipped");
+    until("the absent collector is a problem", is_listed);
+
+    let collector = Collector::default();
+    serve(std::net::TcpListener::bind(&url).unwrap(), Routes::new(LogsServiceServer::new(collector.clone())));
+    let numbers = || collector.0.lock().unwrap().iter().filter(|line| line.ends_with(char::is_numeric)).count();
+    until("the other lines arrive", || numbers() == 100 && !is_listed());
+    assert!(http_get(&worker.address, "/metrics", "").contains("cairn_log_lines_dropped_total 1\n"));
 }

@@ -13,6 +13,7 @@ mod containers;
 mod containment;
 mod contexts;
 mod damage;
+mod deploys;
 mod embedded;
 mod embedded_actors;
 mod from_etcd;

@@ -55,13 +55,25 @@ pub enum ClientCommand {
     /// Deploy a folder of job files
     ///
     /// It checks all files first, deploys the changed jobs in the order of their dependencies, and waits for them.
-    #[command(after_help = "Examples:\n  cairn apply jobs --check\n  cairn apply jobs --prune --var tag=1.4\n\n\
-        Exit status with --check: 0 if nothing would change, 5 if something would, 1 if the folder cannot be applied.")]
+    #[command(
+        after_help = "Examples:\n  cairn apply jobs --check\n  cairn apply jobs --prune --var tag=1.4 --note 3f9c2ab\n\n\
+        Exit status: 1 if a job has failed or the folder cannot be applied, 4 if the result is unknown, 6 if a newer apply of \
+        the folder has taken over. With --check: 0 if nothing would change, 5 if something would."
+    )]
     Apply {
         #[command(flatten)]
         apply: job::apply::Apply,
         #[command(flatten)]
         connection: Connection,
+    },
+    /// Show who has deployed what, and with which result
+    #[command(after_help = "Examples:\n  cairn deploy list\n  cairn deploy status shop:12 --wait\n\n\
+        To deploy, use `cairn apply` or `cairn job run`.")]
+    Deploy {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: job::deploys::DeployCommand,
     },
     /// Store connection options under a name
     #[command(
@@ -391,6 +403,7 @@ impl ClientCommand {
                 Self::Run { connection, spec } => run::run(&connection, &spec, needs).await,
                 Self::Task { connection, command } => command.run(&connection).await,
                 Self::Apply { apply, connection } => apply.run(&connection).await,
+                Self::Deploy { connection, command } => command.run(&connection).await,
                 Self::Context(command) => command.run().map(|()| 0),
                 Self::Compose { source, connection, command } => command.run(&source, &connection).await,
                 Self::Job { connection, command } => command.run(&connection).await,

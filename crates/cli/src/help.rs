@@ -4,7 +4,10 @@ use clap::Command;
 
 /// Each heading with its commands.
 pub const GROUPS: [(&str, &[&str]); 7] = [
-    ("Run work", &["run", "apply", "job", "task", "compose", "secret", "vm", "volume", "network", "route", "proxy"]),
+    (
+        "Run work",
+        &["run", "apply", "deploy", "job", "task", "compose", "secret", "vm", "volume", "network", "route", "proxy"],
+    ),
     ("Workflows and actors", &["workflow", "object", "deployment", "actor", "app", "tuple"]),
     ("Keys and locks", &["kv", "lease", "lock", "elect"]),
     ("Run a node", &["dev", "init", "start", "stop-tasks", "reset"]),

@@ -14,8 +14,21 @@ use crate::{Connection, context};
 /// The id of `--namespace`.
 const NAMESPACE: &str = "namespace";
 /// The commands that it applies to.
-const NAMESPACED: [&str; 12] =
-    ["apply", "run", "task", "job", "compose", "secret", "vm", "network", "volume", "events", "deployment", "app"];
+const NAMESPACED: [&str; 13] = [
+    "apply",
+    "deploy",
+    "run",
+    "task",
+    "job",
+    "compose",
+    "secret",
+    "vm",
+    "network",
+    "volume",
+    "events",
+    "deployment",
+    "app",
+];
 /// The ids of their arguments that name a job. The commands get these names in their stored form.
 const JOB_NAMES: [&str; 2] = ["job", "vm"];
 
@@ -186,7 +199,8 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
             return "This needs the permission view in any namespace".into();
         }
         _ if !NAMESPACED.contains(&command) => return "This needs the role root".into(),
-        ("compose", "ps") => "view",
+        ("compose", "ps") | ("job", "plan") => "view",
+        ("apply", _) if leaf.get_flag("check") => "view",
         ("compose", "run") => "deploy, and for a command with input exec,",
         (_, "exec" | "console") => "exec",
         ("job", "export") | (_, "events" | "list" | "status" | "history" | "logs" | "why" | "wait" | "snapshots") => {

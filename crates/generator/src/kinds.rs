@@ -96,6 +96,7 @@ kinds! { |it|
     ReportReturn (Work, 1) => work::report_return(it),
     ChangeRestore (Work, 1) => work::change_restore(it),
     PutProject (Work, 1) => work::put_project(it),
+    ChangeDeploy (Work, 1) => work::change_deploy(it),
     AllowPath (Work, 1) => work::allow_path(it),
     ChangeRoutes (Work, 1) => work::change_routes(it),
     SetSuspicions (Work, 1) => work::set_suspicions(it),

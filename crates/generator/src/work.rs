@@ -117,6 +117,9 @@ pub(crate) fn register(it: &Source<'_, '_>) -> RegisterWorker {
         clock_ahead_ms: it.rarely(12, || i64::MIN),
         path_faults: it.rarely(8, || vec![PathFault { kind: it.below(9) as i32, peer: it.below(4), ..default() }]),
         lacks_sealing_key: it.one_in(20),
+        warnings: it
+            .one_in(12)
+            .then(|| cairn_model::proto::v1::NodeWarnings { certificate_hours: Some(3), ..default() }),
     }
 }
 
@@ -266,6 +269,15 @@ pub(crate) fn put_project(it: &Source<'_, '_>) -> PutProject {
     PutProject { project: Some(Project { name: it.text(&["shop", "team:shop"]), ..default() }), deletes: it.one_in(3) }
 }
 
+pub(crate) fn change_deploy(it: &Source<'_, '_>) -> cairn_model::proto::v1::ChangeDeploy {
+    use cairn_model::proto::v1::change_deploy::Change;
+    use cairn_model::proto::v1::{BeginDeploy, ChangeDeploy, DeployState};
+    let begin = BeginDeploy { namespace: it.text(&["default", "team"]), folder: it.text(&["a", "b"]), ..default() };
+    let id = it.text(&["1", "2", "team:1"]);
+    let end = cairn_model::rules::deploy::end(&id, DeployState::Succeeded, "");
+    ChangeDeploy { change: Some(it.pick(&[Change::Begin(begin), Change::Proceed(id), Change::End(end)])) }
+}
+
 pub(crate) fn allow_path(it: &Source<'_, '_>) -> AllowPath {
     let path = HostPath { namespace: it.text(&["default", "team"]), path: "/srv".into(), is_read_only: it.one_in(3) };
     AllowPath { worker: it.below(4), path: Some(path), revokes: it.one_in(3) }
@@ -294,7 +306,7 @@ pub(crate) fn put_order(it: &Source<'_, '_>) -> PutOrder {
 }
 
 pub(crate) fn stop_job(it: &Source<'_, '_>) -> StopJob {
-    StopJob { name: name(it), remove: it.one_in(2), suspend: it.one_in(4) }
+    StopJob { name: name(it), remove: it.one_in(2), suspend: it.one_in(4), deploy: it.text(&["", "", "", "1"]) }
 }
 
 pub(crate) fn revert_job(it: &Source<'_, '_>) -> RevertJob {

@@ -192,3 +192,11 @@ fn replacement(spec: &JobSpec, placed: &PlanJobReply) -> String {
         if update.canary > 0 { format!("; after {} it waits for promotion", update.canary) } else { String::new() };
     format!("{hook}{what}; {gap}{canary}")
 }
+
+/// Adds the remedy to a refusal of a job's role. The refusal's own words are a stored format.
+pub fn with_remedy(refusal: String) -> String {
+    match refusal.ends_with("you do not hold this role") {
+        true => refusal + "; root can let deployers give it to jobs: cairn namespace grant NAMESPACE ROLE assignable",
+        false => refusal,
+    }
+}

@@ -3,6 +3,7 @@
 //! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
 
 pub mod change;
+pub mod deploy;
 pub mod file;
 pub mod logs;
 pub mod rollout;

@@ -5,7 +5,7 @@ use cairn_model::proto::v1::control_job::Verb;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::volume_order;
 use cairn_model::proto::v1::{GetJobReply, Job, Task};
-use cairn_model::rules::service::{awaits_promotion, is_alike, wanted};
+use cairn_model::rules::service::{awaits_promotion, has_old_files, is_alike, wanted};
 use cairn_model::rules::task::{self, is_ended};
 
 use crate::status::{health, newest, trouble};
@@ -21,6 +21,8 @@ pub enum Goal {
     Start,
     /// The replacement of all instances.
     Restart,
+    /// The replacement of the instances whose templates have changed.
+    NewFiles,
     /// The end of a rebalance.
     Rebalance,
 }
@@ -111,7 +113,12 @@ pub fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), bef
             .then_some(())
             .and(success("has no instances", String::new()));
     }
-    let is_new = |task: &&Task| goal != Goal::Restart || task.id > job.restart_up_to;
+    let is_new = |task: &&Task| match goal {
+        Goal::Restart => task.id > job.restart_up_to,
+        Goal::NewFiles => !has_old_files(task),
+        Goal::Update | Goal::Unchanged | Goal::Start | Goal::Rebalance => true,
+    };
+    let is_restart = matches!(goal, Goal::Restart | Goal::NewFiles);
     let healthy = live().filter(|task| health(task) == "healthy").filter(is_new).count() as u32;
     let has_old = live().any(|task| !is_new(&task) && health(task) == "healthy");
     let is_complete = healthy >= wanted(job, &spec).max(1) && !has_old;
@@ -121,12 +128,11 @@ pub fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), bef
             Goal::Update | Goal::Start => success("is healthy", String::new()),
             Goal::Unchanged => success("is healthy, and was in force already", String::new()),
             Goal::Restart => success("is restarted", String::new()),
+            Goal::NewFiles => success("is healthy with its current templates", String::new()),
             Goal::Rebalance => success("is rebalanced", String::new()),
         };
     }
-    if job.paused
-        && (job.good_version != version || job.asked_ms > 0 || matches!(goal, Goal::Restart | Goal::Rebalance))
-    {
+    if job.paused && (job.good_version != version || job.asked_ms > 0 || is_restart || goal == Goal::Rebalance) {
         return failure("is paused", &format!("cairn job resume {name}"));
     }
     if is_held(job, reply) {
@@ -147,7 +153,7 @@ pub fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), bef
     if let Some(rollout) = job.rollout.as_ref().filter(|rollout| rollout.is_deployment_refused) {
         return failure("is no deployment", &rollout.deployment_error);
     }
-    if let Some(status) = job.status.as_ref().filter(|it| goal == Goal::Restart && !it.blocked.is_empty()) {
+    if let Some(status) = job.status.as_ref().filter(|it| is_restart && !it.blocked.is_empty()) {
         return failure("is not restarted yet", &status.blocked);
     }
     if let Some(status) = job.status.as_ref().filter(|it| goal == Goal::Rebalance && !it.blocked.is_empty()) {

@@ -90,6 +90,9 @@ tables! {
     Restore = "restore",
     Routes = "routes",
     Projects = "projects",
+    Deploys = "deploys",
+    Receipts = "receipts",
+    AuditIndexes = "audit indexes",
 }
 
 impl Table {

@@ -55,6 +55,8 @@ pub struct Remote {
     pub(crate) has_former_attempts: std::sync::atomic::AtomicBool,
     /// Set if the cluster issues this worker's certificates.
     pub(crate) certified: std::sync::OnceLock<crate::certificate::Certified>,
+    pub(crate) metrics: std::sync::OnceLock<Arc<cairn_metrics::Metrics>>,
+    pub(crate) scrapers: crate::scrapers::Scrapers,
     pub(crate) io: Io,
     /// The worker's cluster id and node id.
     pub identity: Identity,
@@ -132,6 +134,8 @@ impl Remote {
         let uuid = uuid.to_vec().into();
         Arc::new(Self {
             certified: Default::default(),
+            metrics: Default::default(),
+            scrapers: Default::default(),
             has_former_attempts: Default::default(),
             io,
             identity,
@@ -511,6 +515,12 @@ impl Desired for Remote {
 
     fn lacks_sealing_key(&self) -> bool {
         self.lock().lacks_sealing_key
+    }
+
+    fn warnings(&self) -> Option<cairn_model::proto::v1::NodeWarnings> {
+        let log_error = self.metrics.get().map(|metrics| metrics.log_shipping_error()).unwrap_or_default();
+        let certificate = self.io.network.expiring_certificate();
+        cairn_model::problems::members::node_warnings(self.io.certificate_seconds(), &certificate, &log_error)
     }
 
     fn clock_ahead_ms(&self) -> i64 {

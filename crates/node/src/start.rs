@@ -166,6 +166,7 @@ impl NodeBuilder {
             }),
             controllers::spawn(&server, "sweeps", controllers::sweep),
             controllers::spawn(&server, "runs", controllers::turn_runs),
+            controllers::spawn(&server, "deploys", crate::deploys::run),
             controllers::spawn(&server, "suspicion", move |server| {
                 cairn_server::suspicion::run(server, self.election_timeout)
             }),

@@ -54,6 +54,7 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
         certificate::forget(&*io.disk)?;
     }
     let (health, metrics) = (Health::default(), Metrics::new());
+    let _ = remote.metrics.set(metrics.clone());
     let life = io.rng.stream("life").bits();
     let service = WorkerService { life, remote: remote.clone(), outputs: outputs.clone(), clock: io.clock.clone() };
     let handler = io::handler_of(api::worker_routes_on(Some(io.clone()), &service, &health, &metrics));

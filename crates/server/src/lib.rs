@@ -43,6 +43,7 @@ mod browse;
 pub mod budget;
 mod calendar;
 pub mod caller;
+mod deploys;
 pub mod desired;
 mod executors;
 pub mod forward;

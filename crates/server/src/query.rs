@@ -25,6 +25,7 @@ use futures_util::future::BoxFuture;
 use tonic::Status;
 
 use crate::budget::Room;
+use crate::deploys::{DeployList, OwnReceipt};
 use crate::listing::{Identify, Tokens, Within};
 use crate::secrets::Comparison;
 use crate::{Answered, Caller, ReadOptions, Server};
@@ -125,6 +126,14 @@ impl Server {
                     told(self.read(options, caller, Tokens(self.raft.cluster_time())).await?, Answer::ListTokens)
                 }
                 Kind::ListSecrets(list) => told(self.read(options, caller, list).await?, Answer::ListSecrets),
+                Kind::ListDeploys(list) => {
+                    told(self.read(options, caller, DeployList(query.namespace, list)).await?, Answer::ListDeploys)
+                }
+                Kind::ListDependents(list) => told(self.read(options, caller, list).await?, Answer::ListDependents),
+                Kind::GetReceipt(get) => told(
+                    self.read(options, caller, OwnReceipt(caller.user.to_string(), get)).await?,
+                    Answer::GetReceipt,
+                ),
                 Kind::GetProject(get) => told(self.read(options, caller, get).await?, Answer::GetProject),
                 Kind::ListRoutes(_) => told(
                     self.read(options, caller, crate::routes::RouteList(query.namespace)).await?,
@@ -400,11 +409,15 @@ impl Query for v1::PlanJob {
 
     fn answer(&self, head: &v1::Head, rows: &View, rights: Rights<'_>) -> Result<v1::PlanJobReply, NoAnswer> {
         let spec = self.spec.clone().unwrap_or_default();
-        rights.in_namespace(Some(namespace::of(&spec.name)), Permission::Deploy)?;
+        let within = namespace::of(&spec.name);
+        rights.in_namespace(Some(within), Permission::View)?;
+        let is_deployer = rights.in_namespace(Some(within), Permission::Deploy).is_ok();
         let put = v1::PutJob { spec: self.spec.clone(), ..Default::default() };
         job::check_put(&put)?;
         let deployer = Deployer { rows, auth: rows.auth(), rights, head };
-        let permitted = deployer.check(&v1::command::Kind::PutJob(put))?.and(job::check_change(head, rows, &spec)?);
+        let permitted =
+            if is_deployer { deployer.check(&v1::command::Kind::PutJob(put))? } else { deployer.preview(&spec)? };
+        let permitted = permitted.and(job::check_change(head, rows, &spec)?);
         let permitted = permitted.and(route::check_plan(head, rows, &spec, rights.all().is_ok())?);
         let mut reply = match permitted.and(network::allocation::check_put(rows, &spec)?.map(drop)) {
             Err(reject) => v1::PlanJobReply { refusal: reject.to_string(), ..Default::default() },

@@ -170,6 +170,7 @@ impl Shared {
             volume_room_bytes,
             clock_ahead_ms: self.desired.clock_ahead_ms(),
             path_faults: self.probes.faults(),
+            warnings: self.desired.warnings(),
             lacks_sealing_key: self.desired.lacks_sealing_key(),
         }
     }

@@ -175,6 +175,12 @@ pub trait Desired: Send + Sync + 'static {
         0
     }
 
+    /// What is about to fail on a worker-only node. A server is asked for that.
+    #[doc(hidden)]
+    fn warnings(&self) -> Option<cairn_model::proto::v1::NodeWarnings> {
+        None
+    }
+
     /// Whether the server that the view comes from cannot open all secrets.
     #[doc(hidden)]
     fn lacks_sealing_key(&self) -> bool {

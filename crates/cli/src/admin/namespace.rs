@@ -35,7 +35,9 @@ pub enum NamespaceCommand {
         name: String,
     },
     /// Give a role permissions in a namespace
-    #[command(after_help = "Example:\n  cairn namespace grant shop developers deploy,exec")]
+    #[command(
+        after_help = "Examples:\n  cairn namespace grant shop developers deploy,exec\n  cairn namespace grant shop app assignable"
+    )]
     Grant(Grant),
     /// Take permissions in a namespace from a role
     Revoke(Grant),
@@ -113,12 +115,14 @@ pub struct Grant {
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
 enum Permission {
-    /// Read jobs, tasks, VMs, volumes, events and output; the others include it
+    /// Read jobs, tasks, VMs, volumes, events and output; deploy and exec include it
     View,
     /// Create, change and remove them
     Deploy,
     /// Run commands in tasks, and type at the consoles of VMs
     Exec,
+    /// Let the namespace's deployers give this role to jobs; it allows the role itself nothing
+    Assignable,
 }
 
 impl Settings {
@@ -169,6 +173,7 @@ impl Grant {
             Permission::View => NamespacePermission::View as i32,
             Permission::Deploy => NamespacePermission::Deploy as i32,
             Permission::Exec => NamespacePermission::Exec as i32,
+            Permission::Assignable => NamespacePermission::Assignable as i32,
         });
         NamespaceGrant { namespace: self.name.clone(), role: self.role.clone(), permissions: permissions.collect() }
     }

@@ -76,7 +76,9 @@ pub(super) async fn start(
         let report = match reply.job {
             // A migration runs again only if it is named.
             Some(_) if runs_once && services.is_empty() => return Ok(None),
-            Some(row) if row.stopped || runs_once => job::deploy(client, spec, Some(row.version)).await?,
+            Some(row) if row.stopped || runs_once => {
+                job::deploy(client, spec, Some(row.version), job::Tracking::None).await?
+            }
             Some(_) if restarts && spec.service.is_some() => job::restart(client, &spec.name).await?,
             Some(_) | None => return Ok(None),
         };

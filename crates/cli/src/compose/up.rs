@@ -196,7 +196,7 @@ async fn deploy(client: &Client, spec: &JobSpec) -> Result<job::Report, Failure>
         tell!("{0}: an earlier run comes first; to end it: cairn job stop {0}", spec.name);
         job::await_run(client, &spec.name, run.run).await?;
     }
-    job::deploy(client, spec.clone(), None).await
+    job::deploy(client, spec.clone(), None, job::Tracking::None).await
 }
 
 /// Runs each job as soon as its dependencies are healthy or complete. Returns what has failed. Without `format`, it

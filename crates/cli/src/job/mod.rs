@@ -1,6 +1,7 @@
 //! `cairn job`.
 
 pub(crate) mod apply;
+pub(crate) mod deploys;
 pub(crate) mod events;
 mod export;
 pub(crate) mod file;
@@ -14,9 +15,10 @@ mod verbs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cairn_jobs::change::as_stored;
+use cairn_jobs::change::{as_stored, with_remedy};
 use cairn_jobs::rollout::Goal;
 pub(crate) use cairn_jobs::status::newest;
+use cairn_model::error::Reject;
 use cairn_model::limits::INSTANCES_MAX;
 use cairn_model::proto::v1::control_job::Verb;
 use cairn_model::proto::v1::get_task::By;
@@ -28,10 +30,11 @@ use cairn_model::rules::namespace;
 use cairn_model::rules::schedule::Schedule;
 use cairn_model::rules::service::wanted;
 use cairn_model::rules::vm;
-use cairn_sdk::client::Client;
+use cairn_sdk::client::{Client, ClientError};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
+pub(crate) use self::deploys::Tracking;
 use self::file::{JobFile, Vars};
 use self::runs::{RUN_HEAD, phase_name, run_json, run_row};
 use crate::task::printer::Selection;
@@ -58,6 +61,8 @@ pub enum JobCommand {
         /// Return as soon as the cluster has the job
         #[arg(short, long)]
         detach: bool,
+        #[command(flatten)]
+        note: deploys::Note,
     },
     /// Check job files, and the local files that they name; needs no cluster, and downloads nothing
     Validate {
@@ -197,12 +202,16 @@ impl JobCommand {
     /// Runs the command and returns the exit status.
     pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         match self {
-            Self::Run { file, detach } => {
+            Self::Run { file, detach, note } => {
+                if !note.note.is_empty() {
+                    connection.client()?.check_format(cairn_model::rules::format::DEPLOYS).await?;
+                }
+                let tracking = Tracking::Own(&note.note);
                 let (local, replaces) = file.read(connection).await?;
                 if !detach {
-                    return run(connection, local.draft.spec, replaces, &local.sources).await;
+                    return run_tracked(connection, local.draft.spec, replaces, &local.sources, tracking).await;
                 }
-                submit(connection, local.draft.spec, replaces, &local.sources).await?;
+                submit(connection, local.draft.spec, replaces, &local.sources, tracking).await?;
             }
             Self::Plan { file } => plan::plan(connection, file.read(connection).await?.0.draft.spec).await?,
             Self::Validate { files, vars } => return export::validate(connection, files, vars).await,
@@ -271,13 +280,23 @@ fn client_for(connection: &Connection, spec: &mut JobSpec) -> Result<Client, Fai
 /// Creates or updates a job, waits for its rollout or immediate run if it has one, and returns the exit status.
 pub(crate) async fn run(
     connection: &Connection,
-    mut spec: JobSpec,
+    spec: JobSpec,
     replaces: Option<u64>,
     sources: &Sources,
 ) -> Result<i32, Failure> {
+    run_tracked(connection, spec, replaces, sources, Tracking::None).await
+}
+
+async fn run_tracked(
+    connection: &Connection,
+    mut spec: JobSpec,
+    replaces: Option<u64>,
+    sources: &Sources,
+    tracking: Tracking<'_>,
+) -> Result<i32, Failure> {
     let client = client_for(connection, &mut spec)?;
     upload_checked(&client, &spec, sources).await?;
-    let report = deploy(&client, spec.clone(), replaces).await?;
+    let report = deploy(&client, spec.clone(), replaces, tracking).await?;
     let status = report.print(connection.output);
     if report.is_success && vm::of(&spec).is_some() {
         crate::vm::status::warn_if_exposed(&client, &spec.name).await?;
@@ -291,7 +310,7 @@ async fn upload_checked(client: &Client, spec: &JobSpec, sources: &Sources) -> R
     if !sources.is_empty()
         && let Some(placed) = plan::placement(client, spec).await?.filter(|placed| !placed.refusal.is_empty())
     {
-        return Err(Failure::Refused(placed.refusal));
+        return Err(Failure::Refused(with_remedy(placed.refusal)));
     }
     upload::send(client, sources).await
 }
@@ -302,13 +321,15 @@ async fn submit(
     mut spec: JobSpec,
     replaces: Option<u64>,
     sources: &Sources,
+    tracking: Tracking<'_>,
 ) -> Result<(), Failure> {
     let client = client_for(connection, &mut spec)?;
     upload_checked(&client, &spec, sources).await?;
     let name = spec.name.clone();
     let before = client.get_job(&name).await?;
     plan::warn(&client, &spec, &before).await?;
-    let PutJobReply { version, changed, run } = client.put_job(as_stored(spec, &before), replaces).await?;
+    let PutJobReply { version, changed, run } =
+        put(&client, as_stored(spec, &before), replaces, &before, tracking).await?;
     let document = json!({ "name": name, "version": version, "changed": changed, "run": (run > 0).then_some(run) });
     let words = format_args!("version {version} of job {name} is submitted; see: cairn job status {name}");
     output::told(connection.output, &document, &[&name, &version.to_string(), &changed.to_string()], words);
@@ -332,13 +353,18 @@ impl Report {
 }
 
 /// Puts a job whose name is qualified and whose files are uploaded, and waits for its rollout or immediate run.
-pub(crate) async fn deploy(client: &Client, spec: JobSpec, replaces: Option<u64>) -> Result<Report, Failure> {
+pub(crate) async fn deploy(
+    client: &Client,
+    spec: JobSpec,
+    replaces: Option<u64>,
+    tracking: Tracking<'_>,
+) -> Result<Report, Failure> {
     let before = client.get_job(&spec.name).await?;
     let spec = as_stored(spec, &before);
     plan::warn(client, &spec, &before).await?;
     let after = rollout::newest_event(client, &spec.name).await?;
-    let was_stopped = before.job.is_some_and(|job| job.stopped);
-    let PutJobReply { version, changed, run } = client.put_job(spec.clone(), replaces).await?;
+    let was_stopped = before.job.as_ref().is_some_and(|job| job.stopped);
+    let PutJobReply { version, changed, run } = put(client, spec.clone(), replaces, &before, tracking).await?;
     if spec.service.is_some() {
         return rollout::follow(client, &spec.name, (version, Goal::of_put(changed, was_stopped)), after).await;
     }
@@ -356,6 +382,28 @@ pub(crate) async fn deploy(client: &Client, spec: JobSpec, replaces: Option<u64>
         return Ok(Report { document, row, words, is_success: true });
     }
     await_run(client, &spec.name, run).await
+}
+
+/// Puts a job in place of `before`, as a part of its deploy.
+async fn put(
+    client: &Client,
+    spec: JobSpec,
+    replaces: Option<u64>,
+    before: &GetJobReply,
+    tracking: Tracking<'_>,
+) -> Result<PutJobReply, Failure> {
+    let (name, is_service) = (spec.name.clone(), spec.service.is_some());
+    let within = if let Tracking::Within(id) = tracking { id } else { "" };
+    let done = match client.put_job_within(spec, replaces, within).await {
+        Err(ClientError::Rejected(Reject::Invalid { field, why })) => {
+            Err(ClientError::Rejected(Reject::Invalid { field, why: with_remedy(why) }))
+        }
+        done => done,
+    }?;
+    let was_stopped = before.job.as_ref().is_some_and(|job| job.stopped);
+    let goal = is_service.then_some(Goal::of_put(done.changed, was_stopped));
+    tracking.record(client, cairn_jobs::deploy::change(&name, before, done, goal)).await;
+    Ok(done)
 }
 
 /// Replaces all instances of a service, and waits for that.

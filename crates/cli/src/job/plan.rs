@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_jobs::change::{as_stored, effect, harms};
+use cairn_jobs::change::{as_stored, effect, harms, with_remedy};
 use cairn_model::error::Reject;
 use cairn_model::proto::descriptors;
 
@@ -48,7 +48,7 @@ pub(crate) async fn objection(
         }
         format!("it fits on no worker ({}){}", it.why, if is_rootless { hint } else { "" })
     });
-    Ok(Some(plan.refusal).filter(|why| !why.is_empty()).or(never))
+    Ok(Some(with_remedy(plan.refusal)).filter(|why| !why.is_empty()).or(never))
 }
 
 /// One line for each reason why instances cannot be placed.
@@ -181,7 +181,7 @@ pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(
     warn(&client, spec, &reply).await?;
     let placed = placement(&client, spec).await?;
     if let Some(placed) = placed.as_ref().filter(|placed| !placed.refusal.is_empty()) {
-        return Err(Failure::Refused(placed.refusal.clone()));
+        return Err(Failure::Refused(with_remedy(placed.refusal.clone())));
     }
     let effect = effect(before.as_ref(), spec, &reply, placed.as_ref());
     let PlanJobReply { unplaceable, tasks, .. } = placed.unwrap_or_default();

@@ -9,6 +9,7 @@ mod jobs;
 mod namespaces;
 mod routes;
 mod runs;
+mod tokens;
 mod workers;
 
 use std::collections::BTreeMap;
@@ -41,6 +42,7 @@ impl Findings {
         let mut findings = Self::default();
         damage::examine(head, rows, &mut findings)?;
         namespaces::examine(rows, &mut findings)?;
+        tokens::examine(head, rows, now, &mut findings)?;
         workers::examine(head, rows, &mut findings)?;
         jobs::examine(head, rows, now, &mut findings)?;
         runs::examine(head, rows, now, &mut findings)?;

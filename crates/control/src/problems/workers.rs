@@ -4,7 +4,7 @@
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::WORKER_LEASE;
-use cairn_model::problems::{Kind, Problem, RUNBOOKS, Scope, Subject, describe_skew};
+use cairn_model::problems::{Kind, Problem, RUNBOOKS, Scope, Subject, describe_skew, members};
 use cairn_model::proto::v1::{Head, Member, MemberRole, Task, Worker, WorkerStatus};
 use cairn_model::rules::scheduling::title;
 use cairn_model::time::ClusterTime;
@@ -41,6 +41,7 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
         findings.problems.push(Problem::new(Kind::WorkerOffline, Subject::Worker, id, text));
     }
     for worker in worker::of_members(rows)?.into_iter().filter(|it| it.status() != WorkerStatus::Offline) {
+        findings.problems.extend(worker.warnings.iter().flat_map(|it| members::of_node(NodeId(worker.id), it)));
         if worker.clock_ahead_ms != 0 {
             let text = describe_skew(&format!("worker {}", title(&worker)), worker.clock_ahead_ms);
             findings.problems.push(Problem::new(Kind::ClockSkew, Subject::Worker, worker.id, text));

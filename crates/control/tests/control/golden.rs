@@ -290,7 +290,12 @@ impl Runner for StateRunner {
             "stop-job" => {
                 let name = word(&mut args, "name")?;
                 let how = args.next_pos();
-                Kind::StopJob(v1::StopJob { name, remove: how == Some("remove"), suspend: how == Some("suspend") })
+                Kind::StopJob(v1::StopJob {
+                    name,
+                    remove: how == Some("remove"),
+                    suspend: how == Some("suspend"),
+                    deploy: String::new(),
+                })
             }
             "control" => {
                 let name = word(&mut args, "name")?;

@@ -169,7 +169,7 @@ impl World {
             Step::End { worker, reason } => self.end(*worker, *reason),
             Step::Stop { remove, suspend } => {
                 let (name, remove, suspend) = (NAME.into(), *remove, *suspend);
-                self.apply(Kind::StopJob(v1::StopJob { name, remove, suspend }));
+                self.apply(Kind::StopJob(v1::StopJob { name, remove, suspend, deploy: String::new() }));
             }
             Step::Put { mebibytes } => {
                 self.apply(Kind::PutJob(v1::PutJob { spec: Some(machine(*mebibytes << 20)), ..Default::default() }));

@@ -6,19 +6,27 @@ use cairn_model::proto::v1::Mount;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use super::schema::Either;
+
 /// Where one volume, artifact or template is mounted.
 #[derive(Deserialize, JsonSchema)]
-#[serde(untagged, deny_unknown_fields)]
+#[serde(untagged)]
 #[serde(expecting = "write a path, { path = \"/data\", read_only = true }, or a list of those")]
 pub(super) enum Targets {
     Path(String),
-    Several(Vec<Targets>),
-    Table {
-        /// Where it appears.
-        path: String,
-        /// Whether writing is refused.
-        read_only: Option<bool>,
-    },
+    // Generators of clients cannot describe a list that contains itself.
+    Several(#[schemars(with = "Vec<Either<String, MountFile>>")] Vec<Targets>),
+    Table(MountFile),
+}
+
+/// A mount with options.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct MountFile {
+    /// Where it appears.
+    path: String,
+    /// Whether writing is refused.
+    read_only: Option<bool>,
 }
 
 fn mount(name: &str, path: &str, is_read_only: Option<bool>) -> Mount {
@@ -35,7 +43,7 @@ fn mount(name: &str, path: &str, is_read_only: Option<bool>) -> Mount {
 pub(super) fn mounts(all: impl IntoIterator<Item = (String, Targets)>) -> Vec<Mount> {
     let of = |(name, targets): (String, Targets)| match targets {
         Targets::Path(path) => vec![mount(&name, &path, None)],
-        Targets::Table { path, read_only } => vec![mount(&name, &path, read_only)],
+        Targets::Table(MountFile { path, read_only }) => vec![mount(&name, &path, read_only)],
         Targets::Several(all) => {
             all.into_iter().flat_map(|one| mounts(BTreeMap::from([(name.clone(), one)]))).collect()
         }

@@ -2,6 +2,7 @@
 
 mod actors;
 mod backups;
+mod deploys;
 mod failover;
 mod projects;
 mod routes;
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 pub use self::actors::*;
 pub use self::backups::*;
+pub use self::deploys::*;
 pub use self::failover::*;
 pub use self::projects::*;
 pub use self::routes::*;
@@ -283,9 +285,15 @@ pub const JOIN_TOKEN_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// How long a role's token may be valid, if it expires at all.
 #[doc(hidden)]
 pub const ROLE_TOKEN_TTL_MAX: Duration = Duration::from_secs(3_650 * 24 * 3600);
-/// Audit records that are kept.
+/// Audit records that are kept of one caller, and before format 9 of all together.
 #[doc(hidden)]
 pub const AUDIT_KEPT: u64 = 50_000;
+/// Audit records that are kept of all callers together.
+#[doc(hidden)]
+pub const AUDIT_TOTAL_MAX: u64 = 250_000;
+/// In a full audit log, a caller with this many records displaces only its own.
+#[doc(hidden)]
+pub const AUDIT_SHARE: u64 = 5_000;
 /// Audit records in one answer.
 #[doc(hidden)]
 pub const AUDIT_PAGE_MAX: u32 = 1_000;

@@ -6,10 +6,10 @@ use super::{Kind, Problem, RECOVERY, RUNBOOKS, Subject};
 use crate::error_text::STATE_DAMAGED;
 use crate::ids::{ClusterId, NodeId};
 use crate::io::{ChannelError, Elapsed};
-use crate::limits::CERTIFICATE_WARNING;
-use crate::limits::CLOCK_SKEW_MAX;
-use crate::proto::v1::{MemberReport, MemberRole, StatusReply};
+use crate::limits::{CERTIFICATE_WARNING, CLOCK_SKEW_MAX, TROUBLE_BYTES_MAX};
+use crate::proto::v1::{MemberReport, MemberRole, NodeWarnings, StatusReply};
 use crate::rules::member::is_server;
+use crate::rules::task::cut;
 
 /// Whether `answer` comes from member `id` of the cluster in `status`. Another node may have taken its address.
 pub fn is_from(id: NodeId, status: &StatusReply, answer: &StatusReply) -> bool {
@@ -24,6 +24,43 @@ pub fn explained<T>(answer: Result<Result<T, tonic::Status>, Elapsed>) -> Result
 /// The most unreachable members to list; a cluster may have a thousand workers.
 const SILENT_MAX: usize = 5;
 const BEHIND_ENTRIES: u64 = 5_000;
+/// A server stays a suspect for some seconds after it has caught up.
+const SUSPECT_BEHIND_ENTRIES: u64 = 10;
+
+/// What is about to fail on a node, if anything is. The arguments are those of its status.
+pub fn node_warnings(certificate_seconds: Option<i64>, certificate: &str, log_error: &str) -> Option<NodeWarnings> {
+    let soon = certificate_seconds.filter(|seconds| *seconds < CERTIFICATE_WARNING.as_secs().cast_signed());
+    (soon.is_some() || !log_error.is_empty()).then(|| NodeWarnings {
+        certificate_hours: soon.map(|seconds| seconds.div_euclid(3_600)),
+        expiring_certificate: cut(certificate, TROUBLE_BYTES_MAX).into(),
+        log_shipping_error: cut(log_error, TROUBLE_BYTES_MAX).into(),
+    })
+}
+
+/// Words a node's warnings.
+pub fn of_node(id: NodeId, warnings: &NodeWarnings) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if let Some(hours) = warnings.certificate_hours {
+        let when = if hours < 0 { "has expired".into() } else { format!("expires in {hours} hours") };
+        let text = match &*warnings.expiring_certificate {
+            "" => format!(
+                "The certificate of member {id} {when}. Replace its files: the member reloads them. See \
+                 {RUNBOOKS}#renew-a-certificate"
+            ),
+            other => format!("Member {id} relies on {other}, which {when}. See {RUNBOOKS}#replace-the-ca"),
+        };
+        problems.push(Problem::new(Kind::CertificateExpires, Subject::Member, id, text));
+    }
+    if !warnings.log_shipping_error.is_empty() {
+        let text = format!(
+            "The collector takes no output from member {id}: {}. Lines wait on its disk until their limits drop them. \
+             Check --otlp-logs and the collector.",
+            warnings.log_shipping_error
+        );
+        problems.push(Problem::new(Kind::LogsUnshipped, Subject::Worker, id, text));
+    }
+    problems
+}
 
 /// Lists the problems shown by one member's `status` and by `answers`, the result of probing each member's address.
 pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusReply, &String>>) -> Vec<Problem> {
@@ -134,15 +171,8 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
                 format!("Member {id} has written no backup {newest}: {why}"),
             ));
         }
-        if let Some(seconds) =
-            own.certificate_seconds.filter(|seconds| *seconds < CERTIFICATE_WARNING.as_secs().cast_signed())
-        {
-            let when = if seconds < 0 { "has expired".into() } else { format!("expires in {} hours", seconds / 3_600) };
-            let text = format!(
-                "The certificate of member {id} {when}. Replace its files: the member reloads them. See {RUNBOOKS}#renew-a-certificate"
-            );
-            problems.push(Problem::new(Kind::CertificateExpires, Subject::Member, id, text));
-        }
+        let warnings = node_warnings(own.certificate_seconds, &own.expiring_certificate, &own.log_shipping_error);
+        problems.extend(warnings.iter().flat_map(|warnings| of_node(*id, warnings)));
     }
     let own = answers.iter().filter_map(|(id, answer)| answer.ok().filter(|own| is_from(*id, status, own)));
     let servers: Vec<&StatusReply> = own.filter(|own| own.applied_index > 0).collect();
@@ -181,6 +211,9 @@ pub fn warnings(servers: &[&StatusReply]) -> Vec<Problem> {
     for StatusReply { id, applied_index, leader: known, .. } in servers {
         let text = match leader.commit_index.saturating_sub(*applied_index) {
             lag @ BEHIND_ENTRIES.. => format!("Member {id} is {lag} entries behind. Check its disk and network."),
+            lag @ SUSPECT_BEHIND_ENTRIES.. if *known != 0 && leader.suspect_servers.contains(id) => {
+                format!("The log of member {id} has stalled, {lag} entries behind. Check its disk and network.")
+            }
             _ if *known == 0 => format!("Member {id} does not hear the leader. Check its network."),
             _ => continue,
         };

@@ -61,6 +61,8 @@ named! {
         ClockSkew = "clock_skew",
         Overloaded = "overloaded",
         CertificateExpires = "certificate_expires",
+        TokenExpires = "token_expires",
+        LogsUnshipped = "logs_unshipped",
         BackupStale = "backup_stale",
         RestoreHeld = "restore_held",
         WorkerOffline = "worker_offline",

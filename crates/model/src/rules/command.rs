@@ -17,7 +17,7 @@ use crate::rules::damage;
 
 /// Creates a command from `user` without a session. The cluster's own commands use [`auth::ROOT`].
 pub fn plain(user: &str, kind: command::Kind) -> v1::Command {
-    v1::Command { session: None, kind: Some(kind), user: user.into(), since: None }
+    v1::Command { kind: Some(kind), user: user.into(), ..v1::Command::default() }
 }
 
 /// Validates a command without reading the state.
@@ -30,6 +30,7 @@ pub fn check(command: &v1::Command) -> Result<(), Reject> {
     if command.encoded_len() > most {
         return invalid("command", format!("{} bytes; at most {most}", command.encoded_len()));
     }
+    super::deploy::check_receipt(command)?;
     match &command.kind {
         None => invalid("kind", "missing, or from a newer version than this member's".into()),
         Some(command::Kind::KeepSession(_)) if command.session.is_none() => {
@@ -111,6 +112,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::Repair(repair) => damage::check(repair).map(drop),
         command::Kind::ChangeSecret(change) => super::secret::check_change(change),
         command::Kind::PutProject(put) => super::project::check_put(put),
+        command::Kind::ChangeDeploy(request) => super::deploy::check_change(request),
         command::Kind::AllowPath(request) => super::host_path::check_allow(request),
         command::Kind::ChangeRoutes(change) => super::route::check_change(change),
         command::Kind::RunBackup(request) => super::backup::check_request(request),

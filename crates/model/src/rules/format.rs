@@ -89,6 +89,9 @@ pub const SHARED_MOVES: u32 = 9;
 pub const LOST_ADDRESSES: u32 = 9;
 /// The first format in which suspects get no new work, and a call leaves a member that cannot deliver it.
 pub const SUSPICION: u32 = 9;
+/// The first format with deploys, receipts, assignable roles and workers' warnings, and in which the audit log is
+/// bounded for each caller.
+pub const DEPLOYS: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -125,3 +125,17 @@ pub fn check_put(put: &v1::PutJob) -> Result<(), Reject> {
 pub fn covering(spans: &[TimeSpan], millis: u64) -> Option<&TimeSpan> {
     spans.iter().find(|span| (span.first_ms..=span.last_ms).contains(&millis))
 }
+
+/// The ways in which a task uses other jobs, the most binding first. Each gives their names as they are written.
+pub const USES: [fn(&crate::proto::v1::TaskOptions) -> Vec<&str>; 3] = [
+    |it| super::volume::sharing::owners(it).filter_map(|it| super::service::instance_of(it)).map(|it| it.0).collect(),
+    |it| it.scheduling.iter().flat_map(|it| &it.affinities).filter(|it| !it.is_anti).map(|it| &*it.job).collect(),
+    |it| it.templates.iter().flat_map(|it| &it.services).map(String::as_str).collect(),
+];
+
+/// Whether a specification has the job in `volumes_of`, an affinity or a template.
+pub fn uses(spec: &JobSpec, job: &str) -> bool {
+    let options = spec.steps.iter().flat_map(|step| &step.options);
+    let mut names = options.flat_map(|it| USES.iter().flat_map(|kind| kind(it)));
+    names.any(|name| super::namespace::qualify(super::namespace::of(&spec.name), name) == job)
+}

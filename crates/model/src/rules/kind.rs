@@ -174,7 +174,7 @@ use self::Visibility::Visible;
         Kind::SetCalendar(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  4),
         Kind::PutJob(put)        => row(User,                                      of_put(put),   Applied, Single,  SHORT,           Visible, of_job(put)),
         Kind::RevertJob(_)       => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 8),
-        Kind::StopJob(_)         => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 4),
+        Kind::StopJob(stop)      => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, of_stop(stop)),
         Kind::StartJobRun(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  4),
         Kind::ReportHealth(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
         Kind::ChangeInstances(_) => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
@@ -203,6 +203,7 @@ use self::Visibility::Visible;
         Kind::ChangeRestore(_)   => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::ChangeRoutes(_)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::PutProject(it)     => row(User,                                     of_project(it), Applied, Single,  SHORT,           Visible, 9),
+        Kind::ChangeDeploy(_)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::AllowPath(_)       => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::SetSuspicions(_)   => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::PutOrder(_)        => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
@@ -233,6 +234,7 @@ fn of_job(put: &PutJob) -> u32 {
         || schedule::is_extended(&spec.schedule)
         || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
+        () if !put.deploy.is_empty() => format::DEPLOYS,
         () if !super::route::of(spec).is_empty() => format::ROUTES,
         () if spec.service.as_ref().is_some_and(service::needs_projects) => format::PROJECTS,
         () if spec.backup.is_some() => format::BACKUPS,
@@ -244,6 +246,10 @@ fn of_job(put: &PutJob) -> u32 {
         () if service::is_needed(spec) => format::SERVICES,
         () => format::CALENDAR,
     }
+}
+
+fn of_stop(stop: &crate::proto::v1::StopJob) -> u32 {
+    if stop.deploy.is_empty() { format::CALENDAR } else { format::DEPLOYS }
 }
 
 fn of_secret(change: &ChangeSecret) -> Growth {
@@ -320,8 +326,9 @@ fn of_signal(signal: &SignalInvocation) -> Growth {
 }
 
 fn of_access(request: &ChangeAccess) -> u32 {
-    use crate::proto::v1::change_access::Change::{CreateNamespace, CreateToken, UpdateNamespace};
+    use crate::proto::v1::change_access::Change::{CreateNamespace, CreateToken, Grant, Revoke, UpdateNamespace};
     match &request.change {
+        Some(Grant(grant) | Revoke(grant)) if grant.is_assignable() => format::DEPLOYS,
         Some(CreateNamespace(row) | UpdateNamespace(row)) if row.store_quota.is_some() => format::CONTAINMENT,
         Some(CreateToken(create)) if create.certifies => format::CONTAINMENT,
         _ => format::ACCESS,

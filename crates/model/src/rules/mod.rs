@@ -11,6 +11,7 @@ pub mod backup;
 pub mod command;
 pub mod credential;
 pub mod damage;
+pub mod deploy;
 pub mod format;
 pub mod host_path;
 pub mod job;

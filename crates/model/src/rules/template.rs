@@ -6,7 +6,7 @@ use super::{job, namespace, task};
 use crate::error::Reject;
 use crate::limits::{JOB_NAME_BYTES_MAX, TEMPLATE_INPUTS_MAX, TEMPLATES_BYTES_MAX, TEMPLATES_MAX};
 use crate::proto::v1::template::OnChange;
-use crate::proto::v1::{Task, Template};
+use crate::proto::v1::{JobSpec, Task, Template};
 
 /// The variable with the directory of the rendered templates.
 pub const TEMPLATE_DIR: &str = "TEMPLATE_DIR";
@@ -17,6 +17,17 @@ pub const INSTANCE_ATTRIBUTES: [&str; 6] = ["address", "host", "index", "port", 
 /// The templates of a task.
 pub fn of(task: &Task) -> &[Template] {
     task.options.as_ref().map_or(&[], |options| &options.templates)
+}
+
+/// The services whose addresses restart a service's instances when they change.
+pub fn restarted_by(spec: &JobSpec) -> Vec<String> {
+    if spec.service.is_none() {
+        return Vec::new();
+    }
+    let options = spec.steps.iter().filter_map(|step| step.options.as_ref());
+    let templates = options.flat_map(|options| &options.templates).filter(|it| it.on_change() == OnChange::Restart);
+    let qualified = |service: &String| namespace::qualify(namespace::of(&spec.name), service);
+    templates.flat_map(|template| &template.services).map(qualified).collect()
 }
 
 /// The signal that tells a program of changed files.

@@ -117,11 +117,9 @@ fn need(path: &str) -> Need {
         ("etcdserverpb.Maintenance", "Alarm") => Need::User,
         ("cairn.v1.Cluster", "Status") | ("cairn.v1.Operator", "Overview") => Need::User,
         ("cairn.v1.Tasks", "Output" | "Snapshots") | ("cairn.v1.Operator", "Logs") => Need::Namespace(Permission::View),
-        ("cairn.v1.Meters", "Read") => Need::Namespace(Permission::View),
+        ("cairn.v1.Meters", "Read") | ("cairn.v1.Files", "Find") => Need::Namespace(Permission::View),
         ("cairn.v1.Tasks", "Type") | ("cairn.v1.Exec", "Run") => Need::Namespace(Permission::Exec),
-        ("cairn.v1.Files", "Find" | "Send") | ("cairn.v1.Volumes", "Describe" | "Read") => {
-            Need::Namespace(Permission::Deploy)
-        }
+        ("cairn.v1.Files", "Send") | ("cairn.v1.Volumes", "Describe" | "Read") => Need::Namespace(Permission::Deploy),
         ("cairn.v1.Operator", "Report") => Need::Member,
         ("cairn.v1.Peer" | "cairn.v1.Work", _) | ("cairn.v1.Store", "PassOn") => Need::Member,
         ("cairn.v1.Cluster", "Join" | "Heard" | "Time" | "Move") => Need::Member,
@@ -208,11 +206,12 @@ pub(crate) async fn admit_members(State(worker): State<WorkerService>, request: 
     }
 }
 
-/// Asks a server whether the caller's token may read metrics.
 async fn may_scrape(worker: &WorkerService, parts: &Parts) -> Result<(), Status> {
-    match worker.remote.identify(token(parts)).await {
-        Ok(caller) if caller.reads_metrics => Ok(()),
-        _ => Err(Status::unauthenticated(TOKEN_NEEDED)),
+    let (remote, token) = (&worker.remote, token(parts));
+    let answer = remote.identify(token.clone()).await.map(|caller| caller.reads_metrics);
+    match remote.scrapers.admit(token.as_ref(), answer, remote.io.clock.now()) {
+        true => Ok(()),
+        false => Err(Status::unauthenticated(TOKEN_NEEDED)),
     }
 }
 

@@ -13,7 +13,9 @@ use cairn_model::error::{AuthReject, Reject};
 use cairn_model::limits::RUN_VALUE_BYTES_MAX;
 
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{NamespacePermission, QueryRequest, Rejection, query_reply, query_request, reply};
+use cairn_model::proto::v1::{
+    Command, NamespacePermission, QueryRequest, Rejection, query_reply, query_request, reply,
+};
 
 use cairn_server::{Caller, Server};
 use cairn_state::command::{self, Checked};
@@ -145,9 +147,12 @@ impl Call {
     }
 
     pub(super) async fn execute(&self, kind: Kind) -> Result<reply::Kind, Refusal> {
+        self.execute_command(self.caller.command(kind)).await
+    }
+
+    pub(super) async fn execute_command(&self, mut command: Command) -> Result<reply::Kind, Refusal> {
         let denied = |reject: AuthReject| Refusal(StatusCode::FORBIDDEN, reject.to_string());
         self.caller.may_propose().map_err(denied)?;
-        let mut command = self.caller.command(kind);
         self.server.fill_in(&mut command).await?;
         let command = Checked::new(command).map_err(|reject| invalid(reject.to_string()))?;
         super::blobs::check_sizes(&self.server, command.kind()).await?;

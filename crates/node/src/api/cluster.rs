@@ -93,6 +93,8 @@ impl ClusterService {
             alarms_no_space: head.alarms_no_space,
             alarms_corrupt: head.alarms_corrupt,
             certificate_seconds: self.0.io.certificate_seconds(),
+            expiring_certificate: self.0.io.network.expiring_certificate(),
+            log_shipping_error: self.0.metrics.log_shipping_error(),
             lacking_blobs: (self.0.lacking_blobs.lock().expect("no code panics while it holds the names").iter())
                 .filter(|_| may_all)
                 .cloned()
@@ -112,6 +114,7 @@ impl ClusterService {
             sealing_keys: self.0.keyring().public_keys(),
             sealing_key_error: self.0.keyring().error(),
             lacking_sealing_keys: self.0.keyring().lacking(&head),
+            suspect_servers: head.suspect_servers,
             executors: head.executors,
             registered_executors: self.0.reader.executors().versions(),
         })

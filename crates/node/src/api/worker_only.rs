@@ -98,6 +98,8 @@ impl v1::cluster_server::Cluster for WorkerService {
             version: env!("CARGO_PKG_VERSION").into(),
             life: self.life,
             certificate_seconds: self.remote.io.certificate_seconds(),
+            expiring_certificate: self.remote.io.network.expiring_certificate(),
+            log_shipping_error: self.remote.metrics.get().map(|it| it.log_shipping_error()).unwrap_or_default(),
             ..StatusReply::default()
         }))
     }

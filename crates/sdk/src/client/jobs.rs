@@ -20,7 +20,23 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]. A conflict if the version differs, or a run of the job has not ended.
     pub async fn put_job(&self, spec: JobSpec, replaces: Option<u64>) -> Result<PutJobReply, ClientError> {
-        let put = Kind::PutJob(PutJob { spec: Some(spec), replaces, knows_format: cairn_model::rules::format::NEWEST });
+        self.put_job_within(spec, replaces, "").await
+    }
+
+    /// Like [`Self::put_job`], but it is refused unless this deploy is running. An empty id stands for none.
+    #[doc(hidden)]
+    pub async fn put_job_within(
+        &self,
+        spec: JobSpec,
+        replaces: Option<u64>,
+        deploy: &str,
+    ) -> Result<PutJobReply, ClientError> {
+        let put = Kind::PutJob(PutJob {
+            spec: Some(spec),
+            replaces,
+            knows_format: cairn_model::rules::format::NEWEST,
+            deploy: deploy.into(),
+        });
         self.check_understood(&put).await?;
         match self.execute(put).await? {
             reply::Kind::PutJob(reply) => Ok(reply),
@@ -91,7 +107,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; not found if there is no such job.
     pub async fn stop_job(&self, name: &str, remove: bool) -> Result<StopJobReply, ClientError> {
-        self.stop(StopJob { name: name.into(), remove, suspend: false }).await
+        self.stop_job_with(StopJob { name: name.into(), remove, suspend: false, deploy: String::new() }).await
     }
 
     /// Suspends a VM. Putting the job again resumes it.
@@ -99,10 +115,11 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; not found if there is no such job.
     pub async fn suspend_job(&self, name: &str) -> Result<StopJobReply, ClientError> {
-        self.stop(StopJob { name: name.into(), remove: false, suspend: true }).await
+        self.stop_job_with(StopJob { name: name.into(), remove: false, suspend: true, deploy: String::new() }).await
     }
 
-    async fn stop(&self, stop: StopJob) -> Result<StopJobReply, ClientError> {
+    #[doc(hidden)]
+    pub async fn stop_job_with(&self, stop: StopJob) -> Result<StopJobReply, ClientError> {
         match self.execute(Kind::StopJob(stop)).await? {
             reply::Kind::StopJob(reply) => Ok(reply),
             other => Err(unexpected(&other)),

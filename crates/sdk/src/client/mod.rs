@@ -10,6 +10,7 @@ mod attempts;
 mod auth;
 mod backup;
 mod batch;
+mod deploys;
 mod enrolment;
 #[doc(hidden)]
 pub mod executors;

@@ -3,7 +3,7 @@
 
 use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
-use cairn_model::limits::{AUDIT_KEPT, AUDIT_TEXT_BYTES_MAX};
+use cairn_model::limits::{AUDIT_KEPT, AUDIT_SHARE, AUDIT_TEXT_BYTES_MAX, AUDIT_TOTAL_MAX};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{
     self, AuditRecord, Member, MemberRole, NamespaceGrant, change_access, change_auth, reply,
@@ -16,11 +16,11 @@ use cairn_model::time::WallTime;
 use crate::apply::Apply;
 use crate::rows::audit::entry;
 use crate::rows::{calendar, task, vm};
-use crate::schema::AUDIT;
+use crate::schema::{AUDIT, AUDIT_COUNTS, AUDIT_OF_CALLERS, AuditKey};
 use crate::storage::Rows;
 use crate::wording::frozen;
 
-/// Appends a record, and drops the oldest beyond [`AUDIT_KEPT`].
+/// Appends a record. If a bound is reached, an old one is dropped.
 pub(crate) fn append(apply: &mut Apply<'_>, record: &AuditRecord) -> Result<(), Fault> {
     let now = calendar::now(&apply.head).unwrap_or_default();
     append_to(&mut apply.head, &mut apply.rows, record, now)
@@ -36,15 +36,45 @@ pub(super) fn append_to(
     if head.format < format::ACCESS {
         return Ok(());
     }
+    let kept = crate::rows::audit::kept(head);
     head.audit_records += 1;
     let number = head.audit_records;
     let [user, action, target, detail] = [&record.user, &record.action, &record.target, &record.detail]
         .map(|text| task::cut(text, AUDIT_TEXT_BYTES_MAX).to_owned());
+    let account = principal::account_of_label(&user);
     AUDIT.put(rows, number, &AuditRecord { number, at_ms: now.0, user, action, target, detail })?;
-    if number > AUDIT_KEPT {
-        AUDIT.remove(rows, number - AUDIT_KEPT)?;
+    if head.format < format::DEPLOYS {
+        if number > AUDIT_KEPT {
+            AUDIT.remove(rows, number - AUDIT_KEPT)?;
+        }
+        return Ok(());
     }
+
+    let own = AUDIT_COUNTS.get(rows, account)?.unwrap_or(0);
+    AUDIT_COUNTS.put(rows, account, &(own + 1))?;
+    AUDIT_OF_CALLERS.put(rows, AuditKey { account, number }, &())?;
+    let is_full = kept >= AUDIT_TOTAL_MAX;
+    // A caller that floods the log displaces its own records.
+    let dropped = if own >= AUDIT_KEPT || is_full && own >= AUDIT_SHARE {
+        AUDIT_OF_CALLERS.under(account).first(rows)?.map(|row| row.key().map(|key| key.number)).transpose()?
+    } else if is_full {
+        AUDIT.all().first(rows)?.map(|row| row.key()).transpose()?
+    } else {
+        None
+    };
+    let has_dropped = dropped.map_or(Ok(false), |number| drop_record(rows, number))?;
+    head.audit_kept = Some(kept + u64::from(!has_dropped));
     Ok(())
+}
+
+fn drop_record(rows: &mut Rows<'_>, number: u64) -> Result<bool, Fault> {
+    let Some(record) = AUDIT.get(rows, number)? else { return Ok(false) };
+    let account = principal::account_of_label(&record.user);
+    if AUDIT_OF_CALLERS.remove(rows, AuditKey { account, number })? {
+        let left = AUDIT_COUNTS.get(rows, account)?.unwrap_or(1) - 1;
+        AUDIT_COUNTS.at(account).set(rows, (left > 0).then_some(&left))?;
+    }
+    AUDIT.remove(rows, number)
 }
 
 /// Records a command that has taken effect, if it is of a kind that is audited.
@@ -140,6 +170,7 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         | Kind::ChangeRestore(_)
         | Kind::ReportReturn(_)
         | Kind::PutOrder(_)
+        | Kind::ChangeDeploy(_)
         | Kind::SetSuspicions(_) => {
             return Ok(None);
         }

@@ -145,9 +145,12 @@ fn drop_format_9(command: &mut v1::Command) {
             template.optional_secrets.clear();
         }
     };
+    command.receipt.clear();
     match &mut command.kind {
         Some(v1::command::Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
-        Some(v1::command::Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {
+        Some(v1::command::Kind::StopJob(stop)) => stop.deploy.clear(),
+        Some(v1::command::Kind::PutJob(v1::PutJob { spec: Some(spec), deploy, .. })) => {
+            deploy.clear();
             spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);
             spec.backup = None;
             spec.acme = None;

@@ -172,6 +172,11 @@ fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
         let bounded = register.path_faults.iter().filter(|it| it.target.len().max(it.cause.len()) <= TROUBLE_BYTES_MAX);
         worker.path_faults = bounded.take(PATH_FAULTS_MAX).cloned().collect();
     }
+    if apply.has(format::DEPLOYS) {
+        let is_bounded =
+            |it: &v1::NodeWarnings| it.expiring_certificate.len().max(it.log_shipping_error.len()) <= TROUBLE_BYTES_MAX;
+        worker.warnings = register.warnings.clone().filter(is_bounded);
+    }
     if apply.has(format::SIZED_VOLUMES) {
         worker.volume_room_bytes = register.volume_room_bytes;
     }

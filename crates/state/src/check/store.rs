@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
-use cairn_model::limits::AUDIT_KEPT;
 use cairn_model::proto::etcdserverpb::AlarmType;
 use cairn_model::proto::v1;
 use cairn_model::rules::format;
@@ -90,7 +89,7 @@ fn ids(check: &mut Check<'_>) -> Result<(), Fault> {
     issued(check, TOKENS, |row| row.id, |head| &mut head.tokens_created)?;
     issued(check, EVENTS, |row| row.number, |head| &mut head.events)?;
     let records = issued(check, AUDIT, |row| row.number, |head| &mut head.audit_records)?;
-    check.equal("audit_records", check.head.audit_records.min(AUDIT_KEPT), records);
+    check.equal("audit_records", crate::rows::audit::kept(&check.head), records);
     Ok(())
 }
 

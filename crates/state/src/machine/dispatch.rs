@@ -14,9 +14,9 @@ use crate::apply::namespace::blobs;
 use crate::apply::session::{self, Begin};
 use crate::apply::workflow::{self, object};
 use crate::apply::{
-    self, Apply, access, actor, alarm, assign, audit, auth, calendar, damage, disconnect, event, executor, host_path,
-    job, kv, lease, network, newer_fields, project, repair, restore, route, secret, service, suspicion, task, tuple,
-    upgrade, volume, worker,
+    self, Apply, access, actor, alarm, assign, audit, auth, calendar, damage, deploy, disconnect, event, executor,
+    host_path, job, kv, lease, network, newer_fields, project, receipt, repair, restore, route, secret, service,
+    suspicion, task, tuple, upgrade, volume, worker,
 };
 use crate::command::{is_put_off, refusal, shorten_refusal};
 use crate::rows::credential;
@@ -54,7 +54,11 @@ fn execute_decoded(apply: &mut Apply<'_>, command: &v1::Command) -> Result<Bytes
         return Ok(refusal(&AuthReject::TokenInvalid.into()).encode_to_vec().into());
     }
     let run_audited = |apply: &mut Apply<'_>| {
+        if let Some(reply) = receipt::replay(apply, command)? {
+            return Ok(reply);
+        }
         let mut reply = run(apply, &command.user, kind)?;
+        receipt::store(apply, command, &reply)?;
         if apply.has(format::CONTAINMENT) {
             shorten_refusal(&mut reply, REFUSAL_BYTES_MAX);
         }
@@ -114,6 +118,9 @@ pub(crate) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -
     }
     if let Some(reject) = damage::refusal(apply, kind)? {
         return Ok(refusal(&reject));
+    }
+    if let Some(refusal) = deploy::refusal(apply, kind)? {
+        return Ok(refusal.stored(apply.head.format));
     }
     if let Some(refusal) = route::refusal(apply, user, kind)? {
         return Ok(refusal.stored(apply.head.format));
@@ -220,6 +227,7 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
         command::Kind::DecideCopy(decide) => answer(volume::decide(apply, decide)?, reply::Kind::DecideCopy),
         command::Kind::ChangeNetwork(change) => answer(network::change(apply, change)?, reply::Kind::ChangeNetwork),
         command::Kind::PutProject(it) => answer(project::put(apply, it)?, reply::Kind::PutProject),
+        command::Kind::ChangeDeploy(it) => answer(deploy::change(apply, user, it)?, reply::Kind::ChangeDeploy),
         command::Kind::SetSuspicions(it) => Ok(reply::Kind::SetSuspicions(suspicion::set(apply, it)?)),
         command::Kind::AllowPath(it) => answer(host_path::allow(apply, it)?, reply::Kind::AllowPath),
         command::Kind::ChangeRoutes(it) => answer(route::change(apply, user, it)?, reply::Kind::ChangeRoutes),

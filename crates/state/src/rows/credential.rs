@@ -139,6 +139,19 @@ pub fn find(rows: &impl Read, id: u64) -> Result<Option<TokenRow>, Fault> {
     TOKENS.get(rows, id)
 }
 
+/// The tokens of roles that have entered the last fifth of their life, and its last `warning`. Those that were made for a
+/// day or less are meant to run out.
+pub fn expiring(rows: &impl Read, now: WallTime, warning: std::time::Duration) -> Result<Vec<TokenRow>, Fault> {
+    const DAY_MS: u64 = 24 * 3_600_000;
+    let mut tokens = TOKENS.all().values(rows)?;
+    tokens.retain(|row| {
+        let life_ms = row.expires_ms.saturating_sub(row.created_ms);
+        let is_near = row.expires_ms.saturating_sub(now.0) < (life_ms / 5).min(warning.as_millis() as u64);
+        !row.role.is_empty() && life_ms > DAY_MS && is_near && !has_expired(row, now)
+    });
+    Ok(tokens)
+}
+
 pub(crate) fn has_expired(row: &TokenRow, now: WallTime) -> bool {
     (1..=now.0).contains(&row.expires_ms)
 }

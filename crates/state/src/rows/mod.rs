@@ -10,6 +10,7 @@ pub mod auth;
 pub mod calendar;
 pub mod credential;
 pub mod damage;
+pub mod deploy;
 pub mod event;
 pub mod executor;
 pub mod feed;

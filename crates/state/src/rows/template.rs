@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{INSTANCES_MAX, RENDERED_BYTES_MAX};
 use cairn_model::proto::etcdserverpb::RangeRequest;
-use cairn_model::proto::v1::template::OnChange;
 use cairn_model::proto::v1::{EnvVar, JobSpec, SecretValue, Task, TaskPhase, Template, TemplateInputs};
 use cairn_model::rules::kv::NoAnswer;
-pub use cairn_model::rules::template::of;
+pub use cairn_model::rules::template::{of, restarted_by};
 use cairn_model::table::Read;
 
 use crate::rows::kv::Store;
@@ -16,17 +15,6 @@ use crate::rows::secret::{Open, Opened};
 use crate::rows::view::View;
 use crate::rows::{job, namespace, publish};
 use crate::wording::frozen;
-
-/// The services whose addresses restart a service's instances when they change.
-pub fn restarted_by(spec: &JobSpec) -> Vec<String> {
-    if spec.service.is_none() {
-        return Vec::new();
-    }
-    let options = spec.steps.iter().filter_map(|step| step.options.as_ref());
-    let templates = options.flat_map(|options| &options.templates).filter(|it| it.on_change() == OnChange::Restart);
-    let qualified = |service: &String| namespace::qualify(namespace::of(&spec.name), service);
-    templates.flat_map(|template| &template.services).map(qualified).collect()
-}
 
 /// Refuses a service whose restarts would cause further restarts of itself, directly or through other services.
 pub fn check_cycles(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {

@@ -131,6 +131,7 @@ pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker, format: u32) -
         clock_ahead_ms,
         lacks_sealing_key,
         path_faults,
+        warnings,
     }) = &renew.registered
     else {
         return false;
@@ -142,6 +143,7 @@ pub fn is_plain_renewal(worker: &Worker, renew: &v1::RenewWorker, format: u32) -
         && *is_disk_short == worker.is_disk_short
         && *lacks_sealing_key == worker.lacks_sealing_key
         && (format < cairn_model::rules::format::ROUTES || *path_faults == worker.path_faults)
+        && (format < cairn_model::rules::format::DEPLOYS || *warnings == worker.warnings)
         && (format < STEADY_TIME || *clock_ahead_ms == worker.clock_ahead_ms)
         && (format < SIZED_VOLUMES || *volume_room_bytes == worker.volume_room_bytes)
         && worker.discard.is_empty()

@@ -18,6 +18,10 @@ pub(crate) const TOKENS: TableOf<u64, Proto<TokenRow>> = TableOf::new(Table::Tok
 pub(crate) const REVOKED: TableOf<NodeId, Plain<u64>> = TableOf::new(Table::Revoked);
 /// Audit records by number.
 pub(crate) const AUDIT: TableOf<u64, Proto<AuditRecord>> = TableOf::new(Table::Audit);
+/// The numbers of each caller's audit records, except those from before format 9.
+pub(crate) const AUDIT_OF_CALLERS: TableOf<AuditKey, ()> = TableOf::tagged(Table::AuditIndexes, b'r');
+/// How many those are, by the caller's account.
+pub(crate) const AUDIT_COUNTS: TableOf<u64, Plain<u64>> = TableOf::tagged(Table::AuditIndexes, b'c');
 /// Namespaces by name. `default` exists even without a row.
 pub const NAMESPACE_ROWS: TableOf<&str, Proto<Namespace>> = TableOf::new(Table::Namespaces);
 /// What Compose projects remember.
@@ -37,6 +41,11 @@ pub(crate) const SEALED_VALUES: TableOf<SecretKey, Proto<SealedValue>> = TableOf
 
 /// Accounts by name.
 pub(crate) type Accounts = TableOf<&'static str, Proto<Account>>;
+
+key! {
+    /// An audit record, under the [account](cairn_model::rules::auth::principal::account) of its caller.
+    struct AuditKey { account: u64, number: u64 }
+}
 
 key! {
     /// A blob that a namespace uploads.

@@ -95,6 +95,9 @@ pub fn decodes(table: Table, key: &[u8], value: &[u8]) -> bool {
         Table::BlobReservations => any_of!(BLOB_RESERVATIONS),
         Table::Secrets => any_of!(SECRETS, SEALED_VALUES),
         Table::Restore => any_of!(RESTORES, RETURNS),
+        Table::Deploys => any_of!(DEPLOY_COUNTS, OPEN_DEPLOYS, ENDED_DEPLOYS),
+        Table::Receipts => any_of!(RECEIPTS, RECEIPT_AGES),
+        Table::AuditIndexes => any_of!(AUDIT_COUNTS, AUDIT_OF_CALLERS),
         Table::Projects => any_of!(PROJECTS),
         Table::Routes => any_of!(ROUTE_CLAIMS, PORT_CLAIMS, DOMAIN_GRANTS, ACME_ACCOUNT, CERTIFICATE_ORDERS),
     }

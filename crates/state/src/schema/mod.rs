@@ -4,6 +4,7 @@
 //! change once they are released.
 
 mod access;
+mod deploys;
 mod kinds;
 mod objects;
 mod routes;
@@ -15,6 +16,7 @@ mod tuples;
 mod work;
 
 pub use self::access::*;
+pub(crate) use self::deploys::*;
 pub use self::kinds::decodes;
 pub use self::objects::*;
 pub(crate) use self::routes::*;

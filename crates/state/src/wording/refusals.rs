@@ -97,6 +97,12 @@ codes! {
     NoRestoreTarget { owner: &'a str, reason: String } = "no_restore_target", Reject::Conflict
         => format!("{owner} could not run on a restored volume: {reason}");
 
+    DeployNotFound { deploy: &'a str } = "deploy_not_found", Reject::NotFound => format!("deploy {deploy}");
+    DeployNotRunning { deploy: &'a str } = "deploy_not_running", Reject::Conflict
+        => format!("deploy {deploy} has ended; see: cairn deploy status {deploy}");
+    KeyReused {} = "key_reused", Reject::Conflict
+        => "this Idempotency-Key was used for another request; give each request a key of its own".into();
+
     ClusterIsHeld {} = "cluster_is_held", Reject::Conflict
         => "the cluster is held after a restore; first: cairn restore release. An instance waits for its volume".into();
     WorkerNotFound { worker: u64 } = "worker_not_found", Reject::NotFound => format!("worker {worker}");

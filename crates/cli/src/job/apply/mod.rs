@@ -2,14 +2,17 @@
 
 pub(super) mod order;
 pub(super) mod plan;
+mod record;
+mod restarts;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use cairn_jobs::change::keep_count;
 use cairn_jobs::rollout::is_held;
 use cairn_jobs::status::{health, newest};
 use cairn_model::error::Reject;
+use cairn_model::proto::v1::{DeployState, StopJob};
 use cairn_model::rules::namespace;
 use cairn_sdk::client::{Client, ClientError};
 use clap::Args;
@@ -19,7 +22,9 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use serde_json::json;
 
 use self::plan::{Action, Item, Plan};
-use super::file::Vars;
+use self::record::Record;
+use super::deploys::{Note, SUPERSEDED, Tracking};
+use super::file::{Pull, Vars};
 use crate::{Connection, Failure, Output, output, upload};
 
 /// The exit status of `--check` if something would change.
@@ -51,6 +56,10 @@ pub struct Apply {
     timeout: Option<std::time::Duration>,
     #[command(flatten)]
     vars: Vars,
+    #[command(flatten)]
+    pull: Pull,
+    #[command(flatten)]
+    note: Note,
 }
 
 /// The state of a job that is as its file says.
@@ -85,68 +94,159 @@ impl Apply {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let files = plan::read(self, connection)?;
         let client = connection.client()?;
-        let plan = Plan::new(self, &client, files).await?;
+        let folder = plan::folder(self, &client).await?;
         if self.check {
-            print(connection.output, &plan, None);
+            let plan = Plan::new(self, &client, folder, files).await?;
+            print(connection.output, &plan, None, "");
             return Ok(if plan.rows().all(|(_, action, _)| action == Action::Keep) { 0 } else { CHANGES });
         }
-        let interruption = self.interruption(&client).shared();
-        for item in plan.items.iter().filter(|item| item.action != Action::Keep) {
-            unless(interruption.clone(), upload::send(&client, &item.local.sources)).await?;
+        let mut namespaces = BTreeSet::from_iter(files.keys().map(|name| namespace::of(name)));
+        if namespaces.is_empty() {
+            namespaces.insert(namespace::of(&folder));
         }
-        let mut results = deploy_all(&client, &plan.items, interruption.clone()).await;
+        let record = Record::begin(&client, &folder, namespaces, &self.note.note).await?;
+
+        let outcome = self.deploy_folder(&client, &record, folder, files).await;
+        if let Ok((plan, results)) = &outcome {
+            print(connection.output, plan, Some(results), record.id());
+        }
+        let status = match &outcome {
+            Ok((_, results)) => results.values().filter_map(|it| it.as_ref().err()).map(status_of).max().unwrap_or(0),
+            Err(failure) => status_of(failure),
+        };
+        let result = |namespace: &str| match &outcome {
+            Ok((plan, results)) => summary(plan, results, namespace),
+            Err(failure) => failure.to_string(),
+        };
+        let state = match status {
+            0 => DeployState::Succeeded,
+            UNKNOWN => DeployState::Abandoned,
+            _ => DeployState::Failed,
+        };
+        if record.end(state, result).await { Ok(SUPERSEDED) } else { outcome.map(|_| status) }
+    }
+
+    async fn deploy_folder(
+        &self,
+        client: &Client,
+        record: &Record,
+        folder: String,
+        files: plan::Files,
+    ) -> Result<(Plan, Results), Failure> {
+        let interruption = async {
+            tokio::select! {
+                biased;
+                why = self.interruption(client) => why.to_owned(),
+                why = record.until_ended() => why,
+            }
+        };
+        let interruption = interruption.shared();
+        let plan = Plan::new(self, client, folder, files).await?;
+        if let Some(ended) = record.proceed().await? {
+            return Err(Failure::Refused(format!(
+                "deploy {} is {}; nothing is changed",
+                ended.id,
+                ended.state().name()
+            )));
+        }
+        // An older deploy may have changed jobs since they were compared. From here on it cannot.
+        let plan = plan.refreshed(self, client).await?;
+        for item in plan.items.iter().filter(|item| item.action != Action::Keep) {
+            unless(interruption.clone(), upload::send(client, &item.local.sources)).await?;
+        }
+        let mut results = deploy_all(client, record, &plan.items, interruption.clone()).await;
+        if let Err(failure) = unless(interruption.clone(), restarts::await_all(client, &plan, &mut results)).await
+            && results.values().all(Result::is_ok)
+        {
+            return Err(failure);
+        }
         // A job that has left the folder may be what another one is to replace.
         let unready = results.iter().find(|(_, result)| !is_ready(result)).map(|it| it.0.clone());
+        let everywhere = client.in_namespace("");
         for (name, action) in &plan.pruned {
             let result = match &unready {
-                None => unless(interruption.clone(), prune(&client.in_namespace(""), &plan, name, *action)).await,
+                None => unless(interruption.clone(), prune(&everywhere, record, &plan, name, *action)).await,
                 Some(other) => Err(Failure::Refused(format!("skipped, because {other} is not ready"))),
             };
             results.insert(name.clone(), result);
         }
-        print(connection.output, &plan, Some(&results));
-        let status = |failure: Failure| match failure {
-            Failure::Client(ClientError::Unavailable(_) | ClientError::Unknown(_)) => UNKNOWN,
-            _ => 1,
-        };
-        Ok(results.into_values().filter_map(Result::err).map(status).max().unwrap_or(0))
+        Ok((plan, results))
     }
 
     /// Waits for the time limit or a signal, and says which has come.
     async fn interruption(&self, client: &Client) -> &'static str {
         tokio::select! {
-        biased;
-        Ok(()) = cairn_sys::stop_signal() => "apply was interrupted",
-        Some(()) = OptionFuture::from(self.timeout.map(|span| client.pause(span))) => "--timeout has passed",
-        else => std::future::pending().await,
+            biased;
+            Ok(()) = cairn_sys::stop_signal() => "apply was interrupted",
+            Some(()) = OptionFuture::from(self.timeout.map(|span| client.pause(span))) => "--timeout has passed",
+            else => std::future::pending().await,
         }
     }
 }
 
-async fn unless<T>(
-    interruption: impl Future<Output = &'static str>,
-    work: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, Failure> {
-    tokio::select! {
-    biased;
-    why = interruption => Err(ClientError::Unknown(why.into()).into()),
-    done = work => done,
+fn status_of(failure: &Failure) -> i32 {
+    match failure {
+        Failure::Client(ClientError::Unavailable(_) | ClientError::Unknown(_)) => UNKNOWN,
+        _ => 1,
     }
 }
 
-async fn prune(client: &Client, plan: &Plan, name: &str, action: Action) -> Result<Readiness, Failure> {
+/// The result of a namespace's deploy: its failures, or else its changes.
+fn summary(plan: &Plan, results: &Results, within: &str) -> String {
+    let own = results.iter().filter(|(name, _)| namespace::of(name) == within);
+    let failures = Vec::from_iter(own.filter_map(|(name, it)| Some(format!("{name}: {}", it.as_ref().err()?))));
+    let changes = plan.rows().filter(|(name, action, _)| *action != Action::Keep && namespace::of(name) == within);
+    let changes = Vec::from_iter(changes.map(|(name, action, _)| format!("{} {name}", action.name())));
+    if !failures.is_empty() {
+        failures.join("; ")
+    } else if results.values().any(Result::is_err) {
+        "a job of another namespace has failed".into()
+    } else if changes.is_empty() {
+        "nothing has changed".into()
+    } else {
+        changes.join(", ")
+    }
+}
+
+async fn unless<T>(
+    interruption: impl Future<Output = String>,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    tokio::select! {
+        biased;
+        why = interruption => Err(ClientError::Unknown(why).into()),
+        done = work => done,
+    }
+}
+
+async fn prune(
+    client: &Client,
+    record: &Record,
+    plan: &Plan,
+    name: &str,
+    action: Action,
+) -> Result<Readiness, Failure> {
     let stored = client.get_job(name).await?;
     if stored.job.is_some() {
         if newest(&stored).folder != plan.folder {
             return Err(Failure::Refused("skipped, because it has left this folder meanwhile".into()));
         }
-        client.stop_job(name, action == Action::Delete).await?;
+        if let Some(users) = plan.other_users(client, name, |_| false).await? {
+            return Err(Failure::Refused(format!("skipped, because it is still used by {users}")));
+        }
+        let (remove, deploy) = (action == Action::Delete, record.id_for(name).into());
+        client.stop_job_with(StopJob { name: name.into(), remove, suspend: false, deploy }).await?;
     }
     Ok(Readiness::Ready)
 }
 
 /// Deploys each job as soon as those before it are ready.
-async fn deploy_all(client: &Client, items: &[Item], interruption: impl Future<Output = &'static str>) -> Results {
+async fn deploy_all(
+    client: &Client,
+    record: &Record,
+    items: &[Item],
+    interruption: impl Future<Output = String>,
+) -> Results {
     let mut interruption = std::pin::pin!(interruption);
     let mut waiting = Vec::from_iter(items);
     let mut running = FuturesUnordered::new();
@@ -154,12 +254,12 @@ async fn deploy_all(client: &Client, items: &[Item], interruption: impl Future<O
     let why = loop {
         for item in waiting.extract_if(.., |item| item.after.iter().all(|name| results.contains_key(name))) {
             let unready = item.after.iter().find(|name| !is_ready(&results[*name]));
-            running.push(async move { (item, deploy(client, item, unready).await) });
+            running.push(async move { (item, deploy(client, record, item, unready).await) });
         }
         let next = tokio::select! {
-        biased;
-        next = running.next() => next,
-        why = &mut interruption => break why,
+            biased;
+            next = running.next() => next,
+            why = &mut interruption => break why,
         };
         let Some((item, result)) = next else { return results };
         results.insert(item.name().into(), result);
@@ -196,7 +296,7 @@ async fn confirm(client: &Client, name: &str) -> Result<Readiness, Failure> {
     })
 }
 
-async fn deploy(client: &Client, item: &Item, unready: Option<&String>) -> Result<Readiness, Failure> {
+async fn deploy(client: &Client, record: &Record, item: &Item, unready: Option<&String>) -> Result<Readiness, Failure> {
     let client = &client.in_namespace(namespace::of(item.name()));
     let report = match (item.action, unready) {
         (Action::Keep, Some(_)) => return confirm(client, item.name()).await.and(Ok(Readiness::Behind)),
@@ -215,7 +315,7 @@ async fn deploy(client: &Client, item: &Item, unready: Option<&String>) -> Resul
                 true => keep_count(&mut spec, &client.get_job(item.name()).await?),
                 false => item.version,
             };
-            match super::deploy(client, spec, Some(replaces)).await {
+            match super::deploy(client, spec, Some(replaces), Tracking::Within(record.id_for(item.name()))).await {
                 Err(Failure::Client(ClientError::Rejected(Reject::Conflict(_))))
                     if client.get_job(item.name()).await?.job.is_some_and(|job| job.version != replaces) =>
                 {
@@ -229,7 +329,7 @@ async fn deploy(client: &Client, item: &Item, unready: Option<&String>) -> Resul
     if report.is_success { confirm(client, item.name()).await } else { Err(Failure::Refused(report.words)) }
 }
 
-fn print(output: Output, plan: &Plan, results: Option<&Results>) {
+fn print(output: Output, plan: &Plan, results: Option<&Results>, deploy: &str) {
     let error = |name: &str| {
         results.and_then(|results| results[name].as_ref().err()).map(|failure| match failure {
             Failure::Client(ClientError::Unavailable(why)) => format!("the outcome is unknown: {why}"),
@@ -242,7 +342,8 @@ fn print(output: Output, plan: &Plan, results: Option<&Results>) {
             let (state, error) = (state(name), error(name));
             json!({ "name": name, "action": action.name(), "changes": keys, "state": state, "error": error })
         });
-        return output::json(&json!({ "folder": plan.folder, "jobs": jobs.collect::<Vec<_>>() }));
+        let deploy = Some(deploy).filter(|id| !id.is_empty());
+        return output::json(&json!({ "folder": plan.folder, "deploy": deploy, "jobs": jobs.collect::<Vec<_>>() }));
     }
     let row = |(name, action, keys): (&str, Action, &[String])| {
         let detail = error(name).or(state(name).map(String::from)).unwrap_or(keys.join(" "));

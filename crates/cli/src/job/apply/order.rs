@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_jobs::file::Draft;
-use cairn_model::proto::v1::TaskOptions;
+use cairn_model::rules::job::USES;
 use cairn_model::rules::namespace;
-use cairn_model::rules::service::instance_of;
 
 /// For each job, those that come before it.
 pub(in crate::job) type Order = BTreeMap<String, BTreeSet<String>>;
@@ -13,24 +12,6 @@ pub(in crate::job) type Order = BTreeMap<String, BTreeSet<String>>;
 /// The stored name of a job that a file names.
 pub(super) fn named(draft: &Draft, name: &str) -> String {
     namespace::qualify(namespace::of(&draft.spec.name), name)
-}
-
-/// The ways in which a task uses other jobs, the most binding first.
-const USES: [fn(&TaskOptions) -> Vec<&str>; 3] = [
-    |it| {
-        cairn_model::rules::volume::sharing::owners(it)
-            .filter_map(|owner| instance_of(owner))
-            .map(|(job, _)| job)
-            .collect()
-    },
-    |it| it.scheduling.iter().flat_map(|it| &it.affinities).filter(|it| !it.is_anti).map(|it| &*it.job).collect(),
-    |it| it.templates.iter().flat_map(|it| &it.services).map(String::as_str).collect(),
-];
-
-/// Whether a file has the job in `volumes_of`, an affinity or a template.
-pub(super) fn uses(draft: &Draft, job: &str) -> bool {
-    let options = draft.spec.steps.iter().flat_map(|step| &step.options);
-    options.flat_map(|it| USES.iter().flat_map(|kind| kind(it))).any(|name| named(draft, name) == job)
 }
 
 /// `needs` always holds, so a cycle of them is an error. What follows from other keys gives way where it would close one.

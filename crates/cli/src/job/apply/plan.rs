@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use cairn_jobs::change::{is_current, is_same, keep_count};
 use cairn_model::error::{Context as _, Reject};
-use cairn_model::proto::v1::{GetJobReply, JobSpec, RunPhase};
+use cairn_model::proto::v1::{GetJobReply, JobSpec, JobSummary, RunPhase};
+use cairn_model::rules::job::uses;
 use cairn_model::rules::{format, namespace, vm};
 use cairn_sdk::client::{Client, ClientError};
 
@@ -60,6 +61,7 @@ impl Action {
 
 /// A job of the folder.
 pub(super) struct Item {
+    path: PathBuf,
     pub(super) local: Local,
     pub(super) action: Action,
     pub(super) after: BTreeSet<String>,
@@ -79,10 +81,12 @@ pub(super) struct Plan {
     pub(super) folder: String,
     pub(super) items: Vec<Item>,
     pub(super) pruned: Vec<(String, Action)>,
+    /// The jobs as they were before the files were compared with them.
+    before: Vec<JobSummary>,
 }
 
 /// Each job's file, by the job's name.
-type Files = BTreeMap<String, (PathBuf, Local)>;
+pub(super) type Files = BTreeMap<String, (PathBuf, Local)>;
 
 pub(super) fn folder_name(text: &str) -> Result<String, String> {
     match (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(|it: char| it == ':' || it.is_control()) {
@@ -145,23 +149,29 @@ pub(super) fn read(apply: &Apply, connection: &Connection) -> Result<Files, Fail
 }
 
 impl Plan {
-    pub(super) async fn new(apply: &Apply, client: &Client, files: Files) -> Result<Self, Failure> {
+    pub(super) async fn new(apply: &Apply, client: &Client, folder: String, files: Files) -> Result<Self, Failure> {
         let mut order =
             order::of(&Vec::from_iter(files.values().map(|(_, it)| &it.draft))).map_err(Failure::Refused)?;
-        let mut plan = Self { folder: folder(apply, client).await?, items: Vec::new(), pruned: Vec::new() };
-        let remaining = plan.find_leavers(apply, client, &files).await?;
+        let before = job::all(&client.in_namespace("")).await?;
+        let mut plan = Self { folder, items: Vec::new(), pruned: Vec::new(), before };
+        let remaining = plan.find_leavers(apply, &files)?;
         let mut errors = Vec::new();
+        for (job, _) in &plan.pruned {
+            if let Some(users) = plan.other_users(client, job, |user| files.contains_key(user)).await? {
+                errors.push(format!("the job {job} would be pruned, but is still used by {users}"));
+            }
+        }
         for (name, (path, local)) in files {
             let missing =
                 local.draft.needs.iter().filter(|need| !remaining.contains(&order::named(&local.draft, need)));
             errors.extend(
                 missing.map(|need| format!("{}: it needs {need}, and there would be no such job", path.display())),
             );
-            let used = plan.pruned.iter().filter(|(job, _)| order::uses(&local.draft, job));
+            let used = plan.pruned.iter().filter(|(job, _)| uses(&local.draft.spec, job));
             errors.extend(
                 used.map(|(job, _)| format!("{}: it uses the job {job}, which would be pruned", path.display())),
             );
-            match plan.compare(apply, &client.in_namespace(namespace::of(&name)), local).await {
+            match plan.compare(apply, &client.in_namespace(namespace::of(&name)), path.clone(), local).await {
                 Ok(item) => plan.items.push(Item { after: order.remove(&name).unwrap_or_default(), ..item }),
                 Err(
                     failure @ Failure::Client(ClientError::Unavailable(_) | ClientError::Rejected(Reject::Auth(_))),
@@ -178,6 +188,53 @@ impl Plan {
             }
         }
         Ok(plan)
+    }
+
+    /// Compares the files again if one of the folder's jobs has changed since the first time.
+    pub(super) async fn refreshed(self, apply: &Apply, client: &Client) -> Result<Self, Failure> {
+        let own = |jobs: &[JobSummary]| {
+            let jobs = jobs.iter().filter_map(|it| it.job.as_ref().zip(it.spec.as_ref()));
+            let own = jobs.filter(|(job, spec)| {
+                !self.folder.is_empty() && spec.folder == self.folder
+                    || self.items.iter().any(|it| it.name() == job.name)
+            });
+            Vec::from_iter(own.map(|(job, _)| (job.name.clone(), job.version, job.stopped, job.removed)))
+        };
+        if own(&self.before) == own(&job::all(&client.in_namespace("")).await?) {
+            return Ok(self);
+        }
+        let files = self.items.into_iter().map(|item| (item.name().into(), (item.path, item.local))).collect();
+        Self::new(apply, client, self.folder, files).await
+    }
+
+    /// Names the live jobs that use one, apart from those that are pruned too or are `is_replaced`.
+    pub(super) async fn other_users(
+        &self,
+        client: &Client,
+        job: &str,
+        is_replaced: impl Fn(&str) -> bool,
+    ) -> Result<Option<String>, Failure> {
+        if client.is_before(format::DEPLOYS).await? {
+            return Ok(None);
+        }
+        let found = client.in_namespace("").list_dependents(job).await?;
+        let mut users = found.jobs;
+        users.retain(|user| !is_replaced(user) && self.pruned.iter().all(|(name, _)| name != user));
+        if found.hidden > 0 {
+            users.push(format!("jobs that you may not view ({})", found.hidden));
+        }
+        Ok((!users.is_empty()).then(|| users.join(", ")))
+    }
+
+    /// Whether a job had an instance that could not be replaced.
+    pub(super) fn was_blocked(&self, name: &str) -> bool {
+        let mut jobs = self.before.iter().flat_map(|it| &it.job);
+        jobs.any(|job| job.name == name && job.status.as_ref().is_some_and(|status| !status.blocked.is_empty()))
+    }
+
+    /// The healthy instances that a job had.
+    pub(super) fn healthy_before(&self, name: &str) -> u32 {
+        self.before.iter().find(|it| it.job.as_ref().is_some_and(|job| job.name == name)).map_or(0, |it| it.healthy)
     }
 
     async fn warn(&self, apply: &Apply, client: &Client, spec: &JobSpec) -> Result<(), Failure> {
@@ -197,13 +254,8 @@ impl Plan {
     }
 
     /// Notes the jobs to prune. Returns the names of all jobs that there will be.
-    async fn find_leavers(
-        &mut self,
-        apply: &Apply,
-        client: &Client,
-        files: &Files,
-    ) -> Result<BTreeSet<String>, Failure> {
-        let all = job::all(&client.in_namespace("")).await?.into_iter().filter_map(|it| it.job.zip(it.spec));
+    fn find_leavers(&mut self, apply: &Apply, files: &Files) -> Result<BTreeSet<String>, Failure> {
+        let all = self.before.iter().filter_map(|it| it.job.as_ref().zip(it.spec.as_ref()));
         let all: Vec<_> = all.filter(|(job, _)| !job.removed).collect();
         // With a variable as their namespace, the same files serve several environments.
         let used: BTreeSet<&str> = files.keys().chain([&self.folder]).map(|name| namespace::of(name)).collect();
@@ -249,8 +301,8 @@ impl Plan {
         Ok(remaining)
     }
 
-    async fn compare(&self, apply: &Apply, client: &Client, mut local: Local) -> Result<Item, Failure> {
-        local.pin(Some(client)).await?;
+    async fn compare(&self, apply: &Apply, client: &Client, path: PathBuf, mut local: Local) -> Result<Item, Failure> {
+        apply.pull.pin(&mut local, client).await?;
         let spec = &mut local.draft.spec;
         let stored = client.get_job(&spec.name).await?;
         if local.draft.keeps_count {
@@ -282,7 +334,14 @@ impl Plan {
             objection(client, spec, &stored).await?.map_or(Ok(()), |why| Err(Failure::Refused(why)))?;
         }
         let changes = if action == Action::Update { changed_keys(&before, spec) } else { Vec::new() };
-        Ok(Item { local, action, after: BTreeSet::new(), version: stored.job.map_or(0, |job| job.version), changes })
+        Ok(Item {
+            path,
+            local,
+            action,
+            after: BTreeSet::new(),
+            version: stored.job.map_or(0, |job| job.version),
+            changes,
+        })
     }
 
     /// Each job with its action and its changed settings.
@@ -292,7 +351,7 @@ impl Plan {
     }
 }
 
-async fn folder(apply: &Apply, client: &Client) -> Result<String, Failure> {
+pub(super) async fn folder(apply: &Apply, client: &Client) -> Result<String, Failure> {
     match client.check_format(format::FOLDERS).await {
         Err(ClientError::Invalid(why)) if !apply.prune => {
             tell!("warning: a later --prune will not know these jobs: {why}");

@@ -66,7 +66,14 @@ fn connections_to_a_silent_instance_last_until_it_is_replaced() {
 #[test]
 fn a_network_goes_with_its_namespace() {
     let mut it = Incident::at(Kind::Networked, Room::Ample, Moment::Steady);
-    it.cluster.execute(Command::StopJob(v1::StopJob { name: NAME.into(), remove: true, suspend: false })).unwrap();
+    it.cluster
+        .execute(Command::StopJob(v1::StopJob {
+            name: NAME.into(),
+            remove: true,
+            suspend: false,
+            deploy: String::new(),
+        }))
+        .unwrap();
     let (head, rows) = it.cluster.view();
     it.cluster.send(it.machines.step(&head, &rows, it.cluster.now_ms).0);
     assert_eq!(network::all(&it.cluster.view().1).unwrap()[0].taken().count(), 0);

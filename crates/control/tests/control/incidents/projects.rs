@@ -185,7 +185,9 @@ fn an_older_client_that_scales_a_job_keeps_its_newer_keys() {
         let mut it = Incident::at(Kind::Plain, Room::Ample, Moment::Steady);
         it.put_other(side(|service, _| service.set_restart(Restart::OnFailure)));
         let spec = Some(side(|service, _| service.count = 0));
-        it.cluster.execute(Command::PutJob(v1::PutJob { spec, replaces: Some(1), knows_format })).unwrap();
+        it.cluster
+            .execute(Command::PutJob(v1::PutJob { spec, replaces: Some(1), knows_format, deploy: String::new() }))
+            .unwrap();
         let service = job::spec(&it.cluster.view().1, &it.side_job()).unwrap().service.unwrap();
         assert_eq!((service.count, service.restart() == Restart::OnFailure), (0, is_kept));
     }

@@ -169,7 +169,7 @@ impl Rights<'_> {
         let is_view = wanted == NamespacePermission::View;
         let allows = |grant: &NamespaceGrant| {
             namespace.is_none_or(|name| grant.namespace == name)
-                && grant.permissions().any(|it| is_view || it == wanted)
+                && grant.permissions().any(|it| it == wanted || is_view && it != NamespacePermission::Assignable)
         };
         match is_view && self.holds(DASHBOARD_ROLE) || user.roles.iter().flat_map(|role| &role.namespaces).any(allows) {
             true => Ok(()),

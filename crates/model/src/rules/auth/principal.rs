@@ -102,6 +102,18 @@ pub fn label(user: &str, since: Option<u64>) -> String {
     }
 }
 
+/// The number under which a caller's rows are counted, so that it displaces only its own. This is a stored format.
+pub fn account(user: &str) -> u64 {
+    account_of_label(&label(user, None))
+}
+
+/// The [`account`] of a caller with this [`label`]. A deployer can start any number of attempts, so all with one role
+/// share an account.
+pub fn account_of_label(label: &str) -> u64 {
+    let role = label.strip_prefix("task ").and_then(|rest| rest.split_once(", role ")).map(|(_, role)| role);
+    xxhash_rust::xxh3::xxh3_64(role.unwrap_or(label).as_bytes())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

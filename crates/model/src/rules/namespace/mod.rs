@@ -86,8 +86,17 @@ impl NamespacePermission {
             Self::View => "view",
             Self::Deploy => "deploy",
             Self::Exec => "exec",
+            Self::Assignable => "assignable",
             Self::Unspecified => "unknown",
         }
+    }
+}
+
+impl NamespaceGrant {
+    /// Whether the namespace's deployers may give the role to jobs.
+    #[doc(hidden)]
+    pub fn is_assignable(&self) -> bool {
+        self.permissions().any(|permission| permission == NamespacePermission::Assignable)
     }
 }
 
@@ -139,6 +148,6 @@ pub(super) fn check_grant(grant: &NamespaceGrant) -> Result<(), Reject> {
     let known = grant.permissions().filter(|permission| *permission != NamespacePermission::Unspecified).count();
     match known > 0 && known == grant.permissions.len() {
         true => Ok(()),
-        false => invalid("permissions", "name some of view, deploy and exec".into()),
+        false => invalid("permissions", "name some of view, deploy, exec and assignable".into()),
     }
 }

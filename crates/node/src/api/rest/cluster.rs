@@ -117,7 +117,7 @@ async fn set_status(request: &Request, status: WorkerStatus, moves_volumes: bool
         moves_volumes,
         ..Default::default()
     };
-    request.call.execute(Kind::SetWorkerStatus(set)).await?;
+    request.execute(Kind::SetWorkerStatus(set)).await?;
     find_worker(request).await
 }
 
@@ -183,7 +183,6 @@ pub(super) struct Force {
 
 pub(super) async fn delete_volume(request: Request, Force { force }: Force) -> Outcome<Empty> {
     request
-        .call
         .execute(Kind::DeleteVolume(DeleteVolume { name: request.call.segment("volume"), force }))
         .await
         .map(|_| Empty {})

@@ -1,40 +1,34 @@
 //! `/v1/jobs`.
 
-use std::time::Duration;
-
 use axum::response::{IntoResponse as _, Response};
-use cairn_jobs::change;
-use cairn_jobs::file::{self, Detached, Document, Draft};
+use cairn_jobs::file::{self, Detached, Document, Draft, Origin as _};
 use cairn_jobs::rollout::{self, Goal};
-use cairn_jobs::status::{newest, run_phase_name};
+use cairn_jobs::status::newest;
+use cairn_jobs::{change, deploy};
 use cairn_model::error::Fault;
 use cairn_model::io::Launcher;
-use cairn_model::problems::exit_text;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::control_job::Verb;
-use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{
-    ControlJob, GetJob, GetJobReply, GetTask, Job, JobSpec, ListJobs, NamespacePermission, PlanJob, PutJob,
-    PutJobReply, RevertJob, RunPhase, StopJob, Task, TaskPhase, reply,
+    ControlJob, GetJob, GetJobReply, Job, JobSpec, ListJobs, NamespacePermission, PlanJob, PutJob, PutJobReply,
+    RevertJob, StopJob, reply,
 };
 use cairn_model::rules::job::check_put;
 use cairn_model::rules::service::check_change;
 use cairn_model::rules::{format, namespace, task};
 use cairn_server::internal;
-use http::StatusCode;
+use cairn_worker::template::trial;
 use http::header::CONTENT_TYPE;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::blobs;
+use super::deploys::{Awaited, Changed, Tracking, WAIT_SECONDS_MAX};
+use super::idempotency::Part;
 use super::route::{Empty, Outcome, Reply, Request, ask, conflict, missing};
-use super::views::{JobStatus, JobSummary, if_set};
-use crate::api::call::{Refusal, answer, invalid, unexpected};
-
-const WAIT_SECONDS_MAX: u32 = 3_600;
-const POLL: Duration = Duration::from_millis(250);
+use super::unions::without_nulls;
+use super::views::{JobStatus, JobSummary};
+use crate::api::call::{invalid, unexpected};
 
 fn name(request: &Request) -> String {
     namespace::qualify("", &request.call.segment("job"))
@@ -50,10 +44,8 @@ pub(super) async fn find(request: &Request, is_stale: bool) -> Outcome<(Job, Get
 }
 
 /// Checks a request for a change. Apply checks the permission again.
-async fn admit(request: &Request, wait: Option<u32>) -> Outcome<()> {
-    request.call.authorize(Some(namespace::of(&name(request))), NamespacePermission::Deploy).await?;
-    wait.filter(|wait| *wait > WAIT_SECONDS_MAX)
-        .map_or(Ok(()), |wait| Err(invalid(format!("wait={wait}; at most {WAIT_SECONDS_MAX} seconds"))))
+async fn admit(request: &Request) -> Outcome<()> {
+    request.call.authorize(Some(namespace::of(&name(request))), NamespacePermission::Deploy).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -154,16 +146,19 @@ fn parse(text: &str, name: &str, vars: &str, launcher: Option<&dyn Launcher>) ->
         .map_err(|it| Fault::new(it.to_string()))?;
     let templates =
         Vec::from_iter(draft.spec.steps.iter().flat_map(|step| &step.options).flat_map(|it| it.templates.clone()));
-    match launcher.filter(|_| !templates.is_empty()).and_then(|it| cairn_worker::template::find_error(it, templates)) {
-        Some(error) => Err(Fault::new(error)),
-        None => Ok((draft, origin.warnings.take())),
+    if let Some(launcher) = launcher.filter(|_| !templates.is_empty()) {
+        if let Some(error) = cairn_worker::template::find_error(launcher, templates.clone()) {
+            return Err(Fault::new(error));
+        }
+        trial::warnings(templates, &|job| launcher.render_isolated(job)).into_iter().for_each(|it| origin.warn(it));
     }
+    Ok((draft, origin.warnings.take()))
 }
 
-async fn submitted(request: &Request, vars: String) -> Outcome<Submitted> {
+async fn submitted(request: &Request, text: String, vars: String) -> Outcome<Submitted> {
     let server = &request.call.server;
-    let (text, name, launcher) = (request.text().await?, name(request), server.io.launcher.clone());
-    let parsed = server.parser.run(move |_| parse(&text, &name, &vars, launcher.as_deref())).await?;
+    let (name, launcher) = (name(request), server.io.launcher.clone());
+    let parsed = server.parser.run(move |_| parse(&without_nulls(text), &name, &vars, launcher.as_deref())).await?;
     let (Draft { mut spec, keeps_count, .. }, mut warnings) = parsed.map_err(|fault| invalid(fault.to_string()))?;
     let before = stored(request, false).await?;
     let replaces = keeps_count.then(|| change::keep_count(&mut spec, &before));
@@ -194,8 +189,8 @@ pub(super) struct Vars {
 }
 
 pub(super) async fn plan(request: Request, Vars { var }: Vars) -> Outcome<Plan> {
-    admit(&request, None).await?;
-    let Submitted { spec, before, warnings, .. } = submitted(&request, var).await?;
+    request.call.authorize(Some(namespace::of(&name(&request))), NamespacePermission::View).await?;
+    let Submitted { spec, before, warnings, .. } = submitted(&request, request.text().await?, var).await?;
     let old = newest(&before);
     check_change(&old, &spec, before.instances.iter().any(|it| !task::is_ended(it))).map_err(conflict)?;
     let placed = ask!(request, PlanJob(PlanJob { spec: Some(spec.clone()) }));
@@ -214,130 +209,53 @@ pub(super) async fn plan(request: Request, Vars { var }: Vars) -> Outcome<Plan> 
     Ok(Plan { changed, effect, obstacles, warnings })
 }
 
-#[derive(JsonSchema, Serialize)]
-pub(super) struct Changed {
-    name: String,
-    version: u64,
-    /// Whether that version is new.
-    changed: bool,
-    /// The run of a job that is no service.
-    run: Option<u64>,
-    /// With `wait`: how the update or the run has ended, in words.
-    result: Option<String>,
-    /// With `wait`: that it has failed or that the wait is over, with the cause.
-    error: Option<String>,
-    warnings: Vec<String>,
-}
-
-/// A change that is stored. The status tells `curl --fail` whether a wait for it has succeeded.
-pub(super) struct Awaited(StatusCode, Changed);
-
-impl Reply for Awaited {
-    fn respond(self) -> Response {
-        answer(self.0, &json!(self.1))
-    }
-
-    fn schema(generator: &mut SchemaGenerator) -> Schema {
-        generator.subschema_for::<Changed>()
-    }
-}
-
-/// Waits for a change's run, or else for the `goal` of a service, as the command line does.
-async fn finish(
+/// Makes a change, unless an earlier request with the same key has. `goal` is what follows for a service.
+async fn once(
     request: &Request,
-    before: &GetJobReply,
-    done: PutJobReply,
-    goal: Option<Goal>,
-    wait: Option<u32>,
-) -> Outcome<Awaited> {
-    let PutJobReply { version, changed, run } = done;
-    let reply = Changed {
-        name: name(request),
-        version,
-        changed,
-        run: if_set(run),
-        result: None,
-        error: None,
-        warnings: Vec::new(),
-    };
-    let Some(seconds) = wait.filter(|seconds| *seconds > 0 && (run > 0 || goal.is_some())) else {
-        return Ok(Awaited(StatusCode::OK, reply));
-    };
-    let earlier = if goal == Some(Goal::Update) { 0 } else { rollout::last_attempt(&before.instances) };
-    let outcome = |(job, now): (Job, GetJobReply)| match goal {
-        Some(goal) => rollout::outcome(&job, &now, (version, goal), earlier).map(|it| {
-            (
-                it.is_success,
-                format!(
-                    "version {version} {}{}{}",
-                    cairn_jobs::status::label(it.result),
-                    if it.why.is_empty() { "" } else { ": " },
-                    it.why
-                ),
-            )
-        }),
-        None => {
-            let phase = now.runs.iter().find(|it| it.run == run).map(|it| it.phase()).unwrap_or_default();
-            (phase != RunPhase::Running)
-                .then(|| (phase == RunPhase::Succeeded, format!("run {run} {}", run_phase_name(phase))))
-        }
-    };
-    let clock = &request.call.server.io.clock;
-    let until = clock.now() + Duration::from_secs(seconds.into());
-    while clock.now() < until {
-        match find(request, false).await.map(outcome) {
-            // An election does not end the wait.
-            Ok(None) | Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, _)) => clock.sleep(POLL).await,
-            Ok(Some((true, text))) => return Ok(Awaited(StatusCode::OK, Changed { result: Some(text), ..reply })),
-            Ok(Some((false, text))) => {
-                return Ok(Awaited(
-                    StatusCode::UNPROCESSABLE_ENTITY,
-                    Changed { error: Some(with_cause(request, &reply, &text).await), result: Some(text), ..reply },
-                ));
-            }
-            Err(refusal) => return Err(refusal),
-        }
+    tracking: &Tracking,
+    goal: impl Fn(&GetJobReply, PutJobReply) -> Option<Goal>,
+    change: impl Future<Output = Outcome<Awaited<Changed>>>,
+) -> Outcome<Awaited<Changed>> {
+    if let Some(answer) = repeat(request, tracking, &goal).await? {
+        return Ok(answer);
     }
-    let error = Some(
-        with_cause(request, &reply, &format!("version {version} is stored, and has no result after {seconds} s")).await,
-    );
-    Ok(Awaited(StatusCode::REQUEST_TIMEOUT, Changed { error, ..reply }))
-}
-
-/// Adds how a task of the change has failed, or why it waits.
-async fn with_cause(request: &Request, change: &Changed, text: &str) -> String {
-    match cause(request, change).await {
-        Ok(cause) if !text.contains(&cause) => format!("{text}: {cause}"),
-        _ => text.into(),
+    match change.await {
+        // The earlier request may have been on its way, and be the cause of this refusal.
+        Err(refusal) if refusal.0.is_client_error() => repeat(request, tracking, &goal).await?.ok_or(refusal),
+        outcome => outcome,
     }
 }
 
-async fn cause(request: &Request, change: &Changed) -> Outcome<String> {
-    let now = stored(request, false).await?;
-    let failure = |task: &Task| {
-        let mut exits = task.attempts.iter().rev().filter_map(|it| it.exit.as_ref());
-        exits.find(|exit| exit.reason() != Reason::Stopped).map(exit_text)
-    };
-    let own = now
-        .instances
-        .iter()
-        .filter(|task| task.instance.as_ref().is_some_and(|it| it.version == change.version && !it.healthy));
-    let instances = own.filter(|task| task.phase() == TaskPhase::Pending || failure(task).is_some());
-    let steps = now.runs.iter().filter(|it| Some(it.run) == change.run).flat_map(|run| &run.steps);
-    let steps = steps.filter(|step| step.task > 0 && matches!(step.phase(), TaskPhase::Pending | TaskPhase::Failed));
-    let Some(id) = instances.map(|task| task.id).chain(steps.map(|step| step.task)).max() else {
-        return Ok(String::new());
-    };
-    let task = ask!(request, GetTask(GetTask { by: Some(By::Id(id)), explain: true }));
-    Ok(task.found.as_ref().and_then(failure).unwrap_or(task.waiting_for))
+/// The answer to a request that repeats an earlier one by its key.
+async fn repeat(
+    request: &Request,
+    tracking: &Tracking,
+    goal: impl Fn(&GetJobReply, PutJobReply) -> Option<Goal>,
+) -> Outcome<Option<Awaited<Changed>>> {
+    if let Some(answer) = tracking.repeat(request).await? {
+        return Ok(Some(answer));
+    }
+    // The earlier request has ended between its change and its deploy.
+    let Some(reply) = request.earlier(Part::Change).await? else { return Ok(None) };
+    let (done, now) = (as_put(reply)?, stored(request, false).await?);
+    tracking.finish(request, deploy::change(&name(request), &now, done, goal(&now, done))).await.map(Some)
 }
 
-async fn execute(request: &Request, kind: Kind) -> Outcome<PutJobReply> {
-    match request.call.execute(kind).await? {
+fn goal_of_put(job: &GetJobReply, done: PutJobReply) -> Option<Goal> {
+    let is_stopped = job.job.as_ref().is_some_and(|job| job.stopped);
+    newest(job).service.map(|_| Goal::of_put(done.changed, is_stopped))
+}
+
+fn as_put(reply: reply::Kind) -> Outcome<PutJobReply> {
+    match reply {
         reply::Kind::PutJob(done) => Ok(done),
         reply::Kind::ControlJob(done) => Ok(PutJobReply { version: done.version, changed: false, run: done.run }),
         _ => Err(unexpected()),
     }
+}
+
+async fn execute(request: &Request, kind: Kind) -> Outcome<PutJobReply> {
+    as_put(request.execute(kind).await?)
 }
 
 fn check_version(before: &GetJobReply, replaces: Option<u64>) -> Outcome<u64> {
@@ -353,8 +271,8 @@ async fn store(
     spec: JobSpec,
     before: &GetJobReply,
     replaces: Option<u64>,
-    wait: Option<u32>,
-) -> Outcome<Awaited> {
+    tracking: &Tracking,
+) -> Outcome<Awaited<Changed>> {
     let version = check_version(before, replaces)?;
     if rollout::is_suspending(before) {
         return Err(conflict("the VM is being suspended; try again afterwards"));
@@ -370,12 +288,14 @@ async fn store(
                     spec: Some(spec),
                     replaces: replaces.or((!is_service).then_some(version)),
                     knows_format: cairn_model::rules::format::NEWEST,
+                    deploy: String::new(),
                 }),
             )
             .await?
         }
     };
-    finish(request, before, done, is_service.then_some(Goal::of_put(done.changed, job.stopped)), wait).await
+    let goal = is_service.then_some(Goal::of_put(done.changed, job.stopped));
+    tracking.finish(request, deploy::change(&name(request), before, done, goal)).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -389,15 +309,24 @@ pub(super) struct Put {
     /// Seconds to wait for the result.
     #[schemars(range(max = WAIT_SECONDS_MAX))]
     wait: Option<u32>,
+    /// Text that is stored with the deploy, such as a commit.
+    #[serde(default)]
+    note: String,
 }
 
-pub(super) async fn put(request: Request, asked: Put) -> Outcome<Awaited> {
-    admit(&request, asked.wait).await?;
-    let Submitted { spec, before, replaces, mut warnings } = submitted(&request, asked.var).await?;
-    let Awaited(status, reply) = store(&request, spec, &before, asked.replaces.or(replaces), asked.wait).await?;
-    // The job is stored, whether or not this advice can be given.
-    warnings.extend(stored(&request, false).await.map(|after| after.warnings).unwrap_or_default());
-    Ok(Awaited(status, Changed { warnings, ..reply }))
+pub(super) async fn put(request: Request, asked: Put) -> Outcome<Awaited<Changed>> {
+    admit(&request).await?;
+    let tracking = Tracking::new(&request, asked.wait, asked.note).await?;
+    let text = request.text().await?;
+    let change = async {
+        let Submitted { spec, before, replaces, warnings } = submitted(&request, text, asked.var).await?;
+        let mut answer = store(&request, spec, &before, asked.replaces.or(replaces), &tracking).await?;
+        answer.body.warnings.extend(warnings);
+        // The job is stored, whether or not this advice can be given.
+        answer.body.warnings.extend(stored(&request, false).await.map(|after| after.warnings).unwrap_or_default());
+        Ok(answer)
+    };
+    once(&request, &tracking, goal_of_put, change).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -406,12 +335,19 @@ pub(super) struct Wait {
     /// Seconds to wait for the result.
     #[schemars(range(max = WAIT_SECONDS_MAX))]
     wait: Option<u32>,
+    /// Text that is stored with the deploy, such as a commit.
+    #[serde(default)]
+    note: String,
 }
 
-pub(super) async fn start(request: Request, Wait { wait }: Wait) -> Outcome<Awaited> {
-    admit(&request, wait).await?;
-    let (job, before) = find(&request, false).await?;
-    store(&request, newest(&before), &before, Some(job.version), wait).await
+pub(super) async fn start(request: Request, Wait { wait, note }: Wait) -> Outcome<Awaited<Changed>> {
+    admit(&request).await?;
+    let tracking = Tracking::new(&request, wait, note).await?;
+    let change = async {
+        let (job, before) = find(&request, false).await?;
+        store(&request, newest(&before), &before, Some(job.version), &tracking).await
+    };
+    once(&request, &tracking, goal_of_put, change).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -422,12 +358,19 @@ pub(super) struct Scale {
     /// Seconds to wait for the result.
     #[schemars(range(max = WAIT_SECONDS_MAX))]
     wait: Option<u32>,
+    /// Text that is stored with the deploy, such as a commit.
+    #[serde(default)]
+    note: String,
 }
 
-pub(super) async fn scale(request: Request, Scale { count, wait }: Scale) -> Outcome<Awaited> {
-    admit(&request, wait).await?;
-    let (job, before) = find(&request, false).await?;
-    store(&request, change::scaled(&before, count).map_err(conflict)?, &before, Some(job.version), wait).await
+pub(super) async fn scale(request: Request, Scale { count, wait, note }: Scale) -> Outcome<Awaited<Changed>> {
+    admit(&request).await?;
+    let tracking = Tracking::new(&request, wait, note).await?;
+    let change = async {
+        let (job, before) = find(&request, false).await?;
+        store(&request, change::scaled(&before, count).map_err(conflict)?, &before, Some(job.version), &tracking).await
+    };
+    once(&request, &tracking, goal_of_put, change).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -443,32 +386,49 @@ pub(super) struct Revert {
     /// Seconds to wait for the result.
     #[schemars(range(max = WAIT_SECONDS_MAX))]
     wait: Option<u32>,
+    /// Text that is stored with the deploy, such as a commit.
+    #[serde(default)]
+    note: String,
 }
 
-pub(super) async fn revert(request: Request, Revert { version, migrate, replaces, wait }: Revert) -> Outcome<Awaited> {
-    admit(&request, wait).await?;
-    let (job, before) = find(&request, false).await?;
-    let replaces = Some(check_version(&before, replaces)?);
-    let target = change::reverted(&job, &before, version.map(u64::from)).map_err(conflict)?;
-    // The workers of an update under way still have the good version.
-    if target.version != job.good_version {
-        blobs::check_stored(&request, change::new_files(&target.spec, &before)).await?;
-    }
-    let has_reverts = request.call.server.reader.shared_view().map_err(internal)?.0.format >= format::RELEASES;
-    if !has_reverts || target.spec.service.is_none() || newest(&before).service.is_none() {
-        return store(&request, target.spec, &before, replaces, wait).await;
-    }
-    let revert = RevertJob { name: job.name, version: version.map_or(0, u64::from), migrates: migrate, replaces };
-    let done = execute(&request, Kind::RevertJob(revert)).await?;
-    finish(&request, &before, done, Some(Goal::of_put(done.changed, job.stopped)), wait).await
+pub(super) async fn revert(
+    request: Request,
+    Revert { version, migrate, replaces, wait, note }: Revert,
+) -> Outcome<Awaited<Changed>> {
+    admit(&request).await?;
+    let tracking = Tracking::new(&request, wait, note).await?;
+    let change = async {
+        let (job, before) = find(&request, false).await?;
+        let replaces = Some(check_version(&before, replaces)?);
+        let target = change::reverted(&job, &before, version.map(u64::from)).map_err(conflict)?;
+        // The workers of an update under way still have the good version.
+        if target.version != job.good_version {
+            blobs::check_stored(&request, change::new_files(&target.spec, &before)).await?;
+        }
+        let has_reverts = request.call.server.reader.shared_view().map_err(internal)?.0.format >= format::RELEASES;
+        if !has_reverts || target.spec.service.is_none() || newest(&before).service.is_none() {
+            return store(&request, target.spec, &before, replaces, &tracking).await;
+        }
+        let revert = RevertJob { name: job.name, version: version.map_or(0, u64::from), migrates: migrate, replaces };
+        let done = execute(&request, Kind::RevertJob(revert)).await?;
+        tracking.finish(&request, deploy::change(&name(&request), &before, done, goal_of_put(&before, done))).await
+    };
+    once(&request, &tracking, goal_of_put, change).await
 }
 
-pub(super) async fn control(request: Request, Wait { wait }: Wait, verb: Verb) -> Outcome<Awaited> {
-    admit(&request, wait).await?;
-    let (job, before) = find(&request, false).await?;
-    let done = execute(&request, Kind::ControlJob(ControlJob { name: job.name, verb: verb.into() })).await?;
-    let is_updating = newest(&before).service.is_some() && job.good_version != done.version;
-    finish(&request, &before, done, Goal::of_verb(verb, is_updating), wait).await
+pub(super) async fn control(request: Request, Wait { wait, note }: Wait, verb: Verb) -> Outcome<Awaited<Changed>> {
+    admit(&request).await?;
+    let tracking = Tracking::new(&request, wait, note).await?;
+    let goal = |job: &GetJobReply, done: PutJobReply| {
+        let is_good = job.job.as_ref().is_some_and(|job| job.good_version == done.version);
+        Goal::of_verb(verb, newest(job).service.is_some() && !is_good)
+    };
+    let change = async {
+        let (job, before) = find(&request, false).await?;
+        let done = execute(&request, Kind::ControlJob(ControlJob { name: job.name, verb: verb.into() })).await?;
+        tracking.finish(&request, deploy::change(&name(&request), &before, done, goal(&before, done))).await
+    };
+    once(&request, &tracking, goal, change).await
 }
 
 #[derive(JsonSchema, Serialize)]
@@ -478,8 +438,11 @@ pub(super) struct Stopped {
 }
 
 async fn end(request: Request, remove: bool) -> Outcome<Stopped> {
-    admit(&request, None).await?;
-    match request.call.execute(Kind::StopJob(StopJob { name: name(&request), remove, suspend: false })).await? {
+    admit(&request).await?;
+    match request
+        .execute(Kind::StopJob(StopJob { name: name(&request), remove, suspend: false, deploy: String::new() }))
+        .await?
+    {
         reply::Kind::StopJob(done) => Ok(Stopped { stopping: done.stopping }),
         _ => Err(unexpected()),
     }

@@ -5,12 +5,15 @@
 
 mod blobs;
 mod cluster;
+mod deploys;
+mod idempotency;
 mod jobs;
 mod logs;
 mod openapi;
 mod route;
 mod secrets;
 mod tasks;
+mod unions;
 mod views;
 
 use std::sync::Arc;
@@ -43,6 +46,8 @@ fn table() -> Vec<Route> {
         verb("POST /v1/jobs/{job}/pause", "pauseJob", "Pause a schedule or an update", Verb::Pause),
         verb("POST /v1/jobs/{job}/resume", "resumeJob", "Resume a paused job", Verb::Resume),
         verb("POST /v1/jobs/{job}/promote", "promoteJob", "Continue an update beyond its canaries", Verb::Promote),
+        Route::new("GET /v1/deploys", "listDeploys", "List deploys, the newest first", deploys::list),
+        Route::new("GET /v1/deploys/{deploy}", "getDeploy", "Show a deploy, or wait for its result", deploys::get),
         Route::new("PUT /v1/blobs/{sha256}", "putBlob", "Upload a file for jobs", blobs::put).takes(Takes::Bytes),
         Route::new("GET /v1/tasks", "listTasks", "List tasks, ended ones included", tasks::list),
         Route::new("POST /v1/tasks", "submitTask", "Submit a task", tasks::submit).takes(Takes::Task),

@@ -6,7 +6,7 @@ use cairn_jobs::file::task::SpecFile;
 use cairn_jobs::file::{Document, generator};
 use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::route::{Empty, Outcome, Request, Route, Takes};
 
@@ -23,9 +23,10 @@ const ERRORS: [(&str, &str); 9] = [
     ("503", "No majority answers; a change may still take effect"),
 ];
 
-pub(super) async fn get(_: Request, _: Empty) -> Outcome<&'static Value> {
+pub(super) async fn get(_: Request, _: Empty) -> Outcome<&'static Map<String, Value>> {
+    // The schema of any `Value` would be `true`, which generators refuse.
     static DOCUMENT: LazyLock<Value> = LazyLock::new(document);
-    Ok(&DOCUMENT)
+    Ok(DOCUMENT.as_object().expect("the document is an object"))
 }
 
 fn document() -> Value {
@@ -37,7 +38,9 @@ fn document() -> Value {
         paths[route.path][route.method.to_lowercase()] = operation(&route, &mut inputs, &mut outputs);
     }
     let mut schemas = outputs.take_definitions(true);
-    schemas.extend(inputs.take_definitions(true));
+    let mut files = inputs.take_definitions(true);
+    files.values_mut().for_each(super::unions::loosen);
+    schemas.extend(files);
     schemas.insert(
         "Error".into(),
         json!({ "type": "object", "properties": { "error": { "type": "string" } }, "required": ["error"] }),
@@ -57,6 +60,9 @@ fn operation(route: &Route, inputs: &mut SchemaGenerator, outputs: &mut SchemaGe
     operation["parameters"] = parameters(route, inputs);
     let responses = &mut operation["responses"];
     responses["200"] = json!({ "description": "Done", "content": content((route.reply)(outputs).into()) });
+    if route.may_be_pending {
+        responses["202"] = json!({ "description": "It goes on", "content": content((route.reply)(outputs).into()) });
+    }
     responses["401"] = json!({ "description": "The token is missing or invalid" });
     let error = content(json!({ "$ref": format!("#{SCHEMAS}/Error") }));
     for (status, description) in ERRORS {
@@ -84,5 +90,17 @@ fn parameters(route: &Route, inputs: &mut SchemaGenerator) -> Value {
         let text = schema["description"].as_str().unwrap_or_default();
         json!({ "name": name, "in": "query", "required": required, "description": text, "schema": schema })
     };
-    segments.chain(query["properties"].as_object().into_iter().flatten().map(parameter)).collect()
+    let header = |name: &str, text: &str| {
+        let schema = json!({ "type": "string" });
+        json!({ "name": name, "in": "header", "required": false, "description": text, "schema": schema })
+    };
+    let is_change = route.method != "GET" && !["planJob", "putBlob"].contains(&route.name);
+    let key = is_change.then(|| header("Idempotency-Key", "A repeat with this key has no second effect, for a day."));
+    let prefer = (is_change && route.may_be_pending)
+        .then(|| header("Prefer", "With `respond-async`, the status is 202 until the deploy has a result."));
+    segments
+        .chain(query["properties"].as_object().into_iter().flatten().map(parameter))
+        .chain(key)
+        .chain(prefer)
+        .collect()
 }

@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::idempotency::Idempotency;
 use crate::api::call::{Answer, Call, Refusal, answer, invalid};
 use crate::api::origin::check_origin;
 use crate::api::survey::Surveyor;
@@ -55,6 +56,7 @@ pub(super) struct Empty {}
 pub(super) struct Request {
     pub(super) call: Call,
     pub(super) surveyor: Arc<Surveyor>,
+    pub(super) idempotency: Option<Idempotency>,
     /// It is read only after the caller's permission is checked.
     body: Arc<Mutex<Body>>,
 }
@@ -83,6 +85,11 @@ impl Request {
     /// The body as the text of a file.
     pub(super) async fn text(&self) -> Outcome<String> {
         let bytes = self.bytes(FILE_BYTES_MAX).await?;
+        // A route without a body takes `{}` for none.
+        self.idempotency
+            .iter()
+            .filter(|_| !matches!(bytes.trim_ascii(), b"" | b"{}"))
+            .for_each(|it| it.add_body(&bytes));
         Ok(str::from_utf8(&bytes)
             .map_err(|error| invalid(format!("the body: {error}")))?
             .trim_start_matches('\u{feff}')
@@ -92,6 +99,9 @@ impl Request {
 
 /// What a handler returns.
 pub(super) trait Reply {
+    /// Whether its status can be 202.
+    const MAY_BE_PENDING: bool = false;
+
     fn respond(self) -> Response;
     fn schema(generator: &mut SchemaGenerator) -> Schema;
 }
@@ -126,6 +136,7 @@ pub(super) struct Route {
     pub(super) takes: Takes,
     pub(super) parameters: fn(&mut SchemaGenerator) -> Schema,
     pub(super) reply: fn(&mut SchemaGenerator) -> Schema,
+    pub(super) may_be_pending: bool,
     handler: Handler,
 }
 
@@ -156,6 +167,7 @@ impl Route {
             takes: Takes::Nothing,
             parameters: P::json_schema,
             reply: R::schema,
+            may_be_pending: R::MAY_BE_PENDING,
             handler,
         }
     }
@@ -174,7 +186,9 @@ impl Route {
             let answer = async {
                 check_origin(&server, &parts)?;
                 let uri = parts.uri.clone();
-                let request = Request { call: Call::without_body(parts, &server).await?, surveyor, body: body.clone() };
+                let call = Call::without_body(parts, &server).await?;
+                let idempotency = Idempotency::of(&call, method, &uri).await?;
+                let request = Request { call, surveyor, idempotency, body: body.clone() };
                 // A setting that is sent there must not be ignored.
                 if takes == Takes::Nothing && !["", "{}"].contains(&request.text().await?.trim()) {
                     return Err(invalid("this route takes no body; its parameters go into the URL"));
@@ -194,5 +208,5 @@ fn with_hint(Refusal(status, mut why): Refusal) -> Refusal {
     if status == StatusCode::FORBIDDEN && !why.contains("namespace") {
         why += "; a name without NAMESPACE: is in the namespace default. See your permissions: cairn namespace list";
     }
-    Refusal(status, why)
+    Refusal(status, cairn_jobs::change::with_remedy(why))
 }

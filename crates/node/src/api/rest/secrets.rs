@@ -47,7 +47,8 @@ pub(super) async fn put(request: Request, _: Empty) -> Outcome<Empty> {
     if value.is_empty() {
         return Err(invalid("the body is empty; it must be the secret's value"));
     }
-    request.call.execute(Kind::ChangeSecret(ChangeSecret { name, value, ..ChangeSecret::default() })).await?;
+    request.idempotency.iter().for_each(|it| it.add_secret(&value));
+    request.execute(Kind::ChangeSecret(ChangeSecret { name, value, ..ChangeSecret::default() })).await?;
     Ok(Empty {})
 }
 
@@ -62,6 +63,6 @@ pub(super) struct Force {
 pub(super) async fn delete(request: Request, Force { force }: Force) -> Outcome<Empty> {
     let name = request.call.segment("secret");
     let change = ChangeSecret { name, verb: Verb::Delete.into(), force, ..ChangeSecret::default() };
-    request.call.execute(Kind::ChangeSecret(change)).await?;
+    request.execute(Kind::ChangeSecret(change)).await?;
     Ok(Empty {})
 }

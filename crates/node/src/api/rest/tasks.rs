@@ -70,7 +70,7 @@ pub(super) async fn get(request: Request, _: Empty) -> Outcome<TaskStatus> {
 
 pub(super) async fn stop(request: Request, _: Empty) -> Outcome<Empty> {
     let id = find(&request).await?.0.id;
-    request.call.execute(Kind::StopTask(StopTask { id })).await.map(|_| Empty {})
+    request.execute(Kind::StopTask(StopTask { id })).await.map(|_| Empty {})
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -112,12 +112,12 @@ pub(super) async fn submit(request: Request, asked: Submit) -> Outcome<Submitted
         .call
         .server
         .parser
-        .run(move |_| parse(&text, asked))
+        .run(move |_| parse(&super::unions::without_nulls(text), asked))
         .await?
         .map_err(|fault| invalid(fault.to_string()))?;
     let files = submission.options.iter().flat_map(TaskOptions::files).cloned().collect();
     blobs::check_stored(&request, files).await?;
-    match request.call.execute(Kind::SubmitWith(submission)).await? {
+    match request.execute(Kind::SubmitWith(submission)).await? {
         reply::Kind::SubmitTask(SubmitTaskReply { id, name, created }) => Ok(Submitted { id, name, created, warnings }),
         _ => Err(unexpected()),
     }

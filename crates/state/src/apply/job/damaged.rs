@@ -41,5 +41,5 @@ pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<(), Fault> {
         save::task(apply, &task)?;
         let _ = task::stop(apply, id)?;
     }
-    super::stop(apply, &StopJob { name: name.into(), remove: true, suspend: false }).map(drop)
+    super::stop(apply, &StopJob { name: name.into(), remove: true, suspend: false, deploy: String::new() }).map(drop)
 }

@@ -156,7 +156,7 @@ fn running(rows: &impl Read, volume: &Volume) -> Result<Option<Task>, Fault> {
 /// Stops the volume's job, unless that is being removed: stopping could then delete the row that the caller holds.
 fn stop_job(apply: &mut Apply<'_>, volume: &Volume, suspend: bool) -> Result<(), Fault> {
     if volume.deletes_up_to.is_none() {
-        let _ = job::stop(apply, &StopJob { name: volume.job.clone(), remove: false, suspend })?;
+        let _ = job::stop(apply, &StopJob { name: volume.job.clone(), remove: false, suspend, deploy: String::new() })?;
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
 //! Who may deploy what. A deployer hands a task nothing that it could not get itself: no key, role or address. The
-//! exception is the secrets of its namespace, which only tasks can get.
+//! exceptions are the secrets of its namespace, which only tasks can get, and the roles that root has made assignable there.
 
 use cairn_model::error::{AuthReject, Fault, Reject};
 use cairn_model::ids::TaskId;
@@ -10,9 +10,9 @@ use cairn_model::proto::v1::{
     Head, JobSpec, Namespace, NamespacePermission, Package, TaskOptions, TaskSpec, change_routes, change_secret,
 };
 use cairn_model::rules::auth::Rights;
-use cairn_model::rules::backup;
 use cairn_model::rules::kv::prefix_end;
 use cairn_model::rules::namespace::{self, DEFAULT, PROCESS, invalid};
+use cairn_model::rules::{backup, deploy};
 use cairn_model::table::Read;
 
 use super::{blobs, not_found, quota, store};
@@ -67,6 +67,33 @@ impl<R: Read> Deployer<'_, R> {
         }
     }
 
+    /// What a caller that may only view learns about a job: all checks of its namespace, as a deployer with all other
+    /// permissions would meet them.
+    pub fn preview(&self, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
+        let within = namespace::of(&spec.name);
+        for options in spec.steps.iter().flat_map(|step| &step.options) {
+            if let Err(reject) = self.may_see_neighbours(within, options) {
+                return Ok(Err(reject));
+            }
+        }
+        // A viewer does not learn which roles exist.
+        let mut spec = spec.clone();
+        spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(|options| options.role.clear());
+        let put = cairn_model::proto::v1::PutJob { spec: Some(spec), ..Default::default() };
+        Deployer { rights: Rights::All, ..*self }.check(&Kind::PutJob(put))
+    }
+
+    /// Where a task goes, or whether it waits, tells where the other job runs.
+    fn may_see_neighbours(&self, within: &str, options: &TaskOptions) -> Result<(), Reject> {
+        for rule in options.scheduling.iter().flat_map(|it| &it.affinities) {
+            let job = namespace::qualify(within, &rule.job);
+            self.rights
+                .in_namespace(Some(namespace::of(&job)), NamespacePermission::View)
+                .or_else(|_| invalid("affinity", frozen::access::may_not_view_job(&job)))?;
+        }
+        Ok(())
+    }
+
     fn command(&self, kind: &Kind) -> Result<(), Stop> {
         match kind {
             Kind::PutJob(put) => self.job(&put.spec.clone().unwrap_or_default()),
@@ -84,6 +111,9 @@ impl<R: Read> Deployer<'_, R> {
                 Ok(self.rights.all()?)
             }
             Kind::PutProject(put) => self.namespace(put.project.as_ref().map_or("", |it| &it.name)).map(drop),
+            Kind::ChangeDeploy(request) => {
+                self.namespace(&namespace::qualify(deploy::namespace_of(request), "deploy")).map(drop)
+            }
             Kind::RunBackup(request) => self.backup(request),
             Kind::StopJob(stop) => self.may_deploy(Some(&stop.name)),
             Kind::OrderVolume(order) => self.may_deploy(Some(&order.job)),
@@ -212,7 +242,9 @@ impl<R: Read> Deployer<'_, R> {
 
     fn options(&self, namespace: &Namespace, task: &TaskSpec, options: &TaskOptions) -> Result<(), Reject> {
         let role = &options.role;
-        if !role.is_empty() && !self.rights.holds(role) {
+        let mut grants = self.auth.role(role).into_iter().flat_map(|row| &row.namespaces);
+        let is_assignable = grants.any(|grant| grant.namespace == namespace.name && grant.is_assignable());
+        if !role.is_empty() && !self.rights.holds(role) && !is_assignable {
             return invalid("role", frozen::access::role_not_held(role));
         }
         if !role.is_empty() && !self.auth.has_role(role) {
@@ -231,13 +263,7 @@ impl<R: Read> Deployer<'_, R> {
                 .or_else(|_| self.rights.read(prefix.as_bytes(), &prefix_end(prefix.as_bytes())))
                 .or_else(|_| invalid("template", frozen::access::may_not_read_addresses(&service, &prefix)))?;
         }
-        // Where a task goes, or whether it waits, tells where the other job runs.
-        for rule in options.scheduling.iter().flat_map(|it| &it.affinities) {
-            let job = namespace::qualify(&namespace.name, &rule.job);
-            self.rights
-                .in_namespace(Some(namespace::of(&job)), NamespacePermission::View)
-                .or_else(|_| invalid("affinity", frozen::access::may_not_view_job(&job)))?;
-        }
+        self.may_see_neighbours(&namespace.name, options)?;
         let is_root = self.rights.all().is_ok();
         // The node itself runs the emulator, to find out what that supports.
         if options.guest.as_ref().is_some_and(|guest| task.command != [guest.hypervisor()]) && !is_root {

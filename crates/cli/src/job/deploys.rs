@@ -1,0 +1,137 @@
+//! `cairn deploy`, and the recording of `cairn job run`.
+
+use cairn_jobs::deploy::result_text;
+use cairn_model::limits::DEPLOYS_KEPT;
+use cairn_model::proto::v1::change_deploy::Change;
+use cairn_model::proto::v1::{BeginDeploy, Deploy, DeployState, JobChange, ListDeploys};
+use cairn_model::rules::{deploy, format, namespace};
+use cairn_sdk::client::Client;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::LOOK;
+use crate::units::{time_text, whole};
+use crate::{Connection, Failure, Output, output};
+
+/// The exit status if a newer deploy has taken over.
+pub(super) const SUPERSEDED: i32 = 6;
+
+const HEAD: [&str; 7] = ["ID", "BEGAN", "AUTHOR", "OF", "NOTE", "STATE", "RESULT"];
+
+/// The commands for deploys.
+#[derive(Subcommand)]
+pub enum DeployCommand {
+    /// List the newest deploys
+    List {
+        /// Number of deploys to show
+        #[arg(long, default_value_t = 20, value_parser = whole::<u32>("number of deploys", 1..=DEPLOYS_KEPT))]
+        limit: u32,
+    },
+    /// Show a deploy
+    Status {
+        /// Its id, such as 12 or shop:12
+        id: String,
+        /// Wait for its result, and exit with 6 if it is superseded, or else with 1 unless it has succeeded
+        #[arg(long)]
+        wait: bool,
+    },
+}
+
+/// The note of a deploy.
+#[derive(Args)]
+pub struct Note {
+    /// Text that the cluster stores with this deploy, such as a commit; see `cairn deploy list`
+    #[arg(long, default_value = "", hide_default_value = true, value_parser = parse_note, value_name = "TEXT")]
+    pub(super) note: String,
+}
+
+fn parse_note(text: &str) -> Result<String, String> {
+    deploy::check_note(text).map(|()| text.into()).map_err(|reject| reject.to_string())
+}
+
+/// The deploy to which the put of a job belongs.
+#[derive(Clone, Copy)]
+pub(crate) enum Tracking<'a> {
+    None,
+    /// That of a folder, by its id. The put is refused once that has ended.
+    Within(&'a str),
+    /// A new one, with this note.
+    Own(&'a str),
+}
+
+impl Tracking<'_> {
+    /// Stores a change's own deploy. The change has been made, so a failure only warns.
+    pub(super) async fn record(self, client: &Client, change: JobChange) {
+        let Self::Own(note) = self else { return };
+        if note.is_empty() && client.is_before(format::DEPLOYS).await.unwrap_or(true) {
+            return;
+        }
+        let namespace = namespace::of(&change.job).into();
+        let begin = BeginDeploy { namespace, note: note.into(), folder: String::new(), change: Some(change) };
+        if let Err(error) = client.change_deploy(Change::Begin(begin)).await {
+            tell!("warning: the job is stored, but `cairn deploy list` may not show that: {error}");
+        }
+    }
+}
+
+impl DeployCommand {
+    /// Runs the command and returns the exit status.
+    pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
+        let client = connection.client()?;
+        client.check_format(format::DEPLOYS).await?;
+        match self {
+            Self::List { limit } => {
+                let deploys = client.list_deploys(ListDeploys { id: String::new(), limit: *limit }).await?;
+                match connection.output {
+                    Output::Json => output::json(&deploys.iter().map(document).collect()),
+                    output => output::table(output, &HEAD, &Vec::from_iter(deploys.iter().map(row))),
+                }
+                Ok(0)
+            }
+            Self::Status { id, wait } => {
+                let mut deploy = find(&client, id).await?;
+                while *wait && !deploy.state().is_final() {
+                    client.pause(LOOK).await;
+                    deploy = find(&client, id).await?;
+                }
+                output::one(connection.output, &document(&deploy), &HEAD, &row(&deploy));
+                Ok(match deploy.state() {
+                    DeployState::Superseded if *wait => SUPERSEDED,
+                    state => i32::from(*wait && state != DeployState::Succeeded),
+                })
+            }
+        }
+    }
+}
+
+pub(super) async fn find(client: &Client, id: &str) -> Result<Deploy, Failure> {
+    let mut found = client.list_deploys(ListDeploys { id: client.qualified(id), limit: 0 }).await?;
+    found.pop().ok_or_else(|| Failure::Refused(format!("there is no deploy {id}; see: cairn deploy list")))
+}
+
+fn row(deploy: &Deploy) -> Vec<String> {
+    let subject = match &deploy.change {
+        Some(change) => format!("job {}", change.job),
+        None => format!("folder {}", deploy.folder),
+    };
+    let texts = [&deploy.author, &subject, &deploy.note, deploy.state().name(), &result_text(deploy)];
+    let texts = texts.map(|text| if text.is_empty() { "-".into() } else { output::one_line(text).to_string() });
+    [deploy.id.clone(), time_text(deploy.began_ms)].into_iter().chain(texts).collect()
+}
+
+fn document(deploy: &Deploy) -> Value {
+    let change = deploy.change.as_ref();
+    json!({
+        "id": deploy.id,
+        "author": deploy.author,
+        "note": deploy.note,
+        "folder": change.is_none().then_some(&deploy.folder),
+        "job": change.map(|change| &change.job),
+        "version": change.map(|change| change.version),
+        "run": change.map(|change| change.run).filter(|run| *run > 0),
+        "state": deploy.state().name(),
+        "result": deploy.state().is_final().then(|| result_text(deploy)),
+        "began_ms": deploy.began_ms,
+        "ended_ms": deploy.state().is_final().then_some(deploy.ended_ms),
+    })
+}

@@ -1,0 +1,126 @@
+//! Stores deploys, and keeps one that has ended from changing jobs.
+//!
+//! ```text
+//!   folder:  checking ──proceed──► running ──end──► succeeded | failed | abandoned
+//!                └────────────────────┴──(a newer one of the folder proceeds)──► superseded
+//!   job:     running ──(the leader ends it)──► succeeded | failed | superseded | abandoned
+//! ```
+//!
+//! A deploy supersedes others only once its folder has passed the checks, so a broken commit does not stop a good one.
+
+use cairn_model::error::Fault;
+use cairn_model::limits::{DEPLOY_CHECK_MAX, DEPLOY_SILENCE_MAX, DEPLOY_WAIT_MAX, DEPLOYS_KEPT};
+use cairn_model::proto::v1::change_deploy::Change;
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{BeginDeploy, ChangeDeploy, ChangeDeployReply, Deploy, DeployState, EndDeploy};
+use cairn_model::rules::auth::principal;
+use cairn_model::rules::deploy::parse_id;
+use cairn_model::rules::namespace;
+use cairn_model::time::ClusterTime;
+
+use crate::apply::Apply;
+use crate::rows::{self, calendar};
+use crate::schema::{DEPLOY_COUNTS, DeployKey, ENDED_DEPLOYS, OPEN_DEPLOYS};
+use crate::wording::{Refusal, RefusalDetail};
+
+pub(crate) fn change<'a>(
+    apply: &mut Apply<'_>,
+    user: &str,
+    request: &'a ChangeDeploy,
+) -> Result<Result<ChangeDeployReply, Refusal<'a>>, Fault> {
+    let (id, end) = match &request.change {
+        Some(Change::Begin(request)) => {
+            return begin(apply, user, request).map(|deploy| Ok(ChangeDeployReply { deploy: Some(deploy) }));
+        }
+        Some(Change::Proceed(id)) => (&**id, None),
+        Some(Change::End(end)) => (&*end.id, Some(end)),
+        None => ("", None),
+    };
+    let (Ok((namespace, number)), Some(mut deploy)) = (parse_id(id), rows::deploy::find(&apply.rows, id)?) else {
+        return Ok(Err(RefusalDetail::DeployNotFound { deploy: id }.into()));
+    };
+    let key = DeployKey { namespace, number };
+    match end {
+        _ if deploy.state().is_final() => {}
+        Some(EndDeploy { if_expired: true, .. }) if apply.head.cluster_time_ms < deploy.expires_ms => {}
+        Some(end) => finish(apply, key, &mut deploy, end.state(), end.result.clone())?,
+        None if deploy.folder.is_empty() => {}
+        None => proceed(apply, key, &mut deploy)?,
+    }
+    Ok(Ok(ChangeDeployReply { deploy: Some(deploy) }))
+}
+
+fn begin(apply: &mut Apply<'_>, user: &str, request: &BeginDeploy) -> Result<Deploy, Fault> {
+    let namespace = &*request.namespace;
+    let number = DEPLOY_COUNTS.get(&apply.rows, namespace)?.unwrap_or(0) + 1;
+    DEPLOY_COUNTS.put(&mut apply.rows, namespace, &number)?;
+    if number > DEPLOYS_KEPT {
+        let oldest = DeployKey { namespace, number: number - DEPLOYS_KEPT };
+        OPEN_DEPLOYS.remove(&mut apply.rows, oldest)?;
+        ENDED_DEPLOYS.remove(&mut apply.rows, oldest)?;
+    }
+    let (state, patience) = match request.change {
+        Some(_) => (DeployState::Running, DEPLOY_WAIT_MAX),
+        None => (DeployState::Checking, DEPLOY_CHECK_MAX),
+    };
+    let deploy = Deploy {
+        id: namespace::qualify(namespace, &number.to_string()),
+        author: principal::label(user, Some(0)),
+        note: request.note.clone(),
+        folder: request.folder.clone(),
+        change: request.change.clone(),
+        state: state.into(),
+        began_ms: calendar::now(&apply.head).unwrap_or_default().0,
+        expires_ms: (ClusterTime(apply.head.cluster_time_ms) + patience).0,
+        ..Deploy::default()
+    };
+    OPEN_DEPLOYS.put(&mut apply.rows, DeployKey { namespace, number }, &deploy)?;
+    Ok(deploy)
+}
+
+fn proceed(apply: &mut Apply<'_>, key: DeployKey<'_>, deploy: &mut Deploy) -> Result<(), Fault> {
+    if deploy.state() == DeployState::Checking {
+        let older = OPEN_DEPLOYS.between(DeployKey { number: 0, ..key }, DeployKey { number: key.number - 1, ..key });
+        for (number, mut other) in older.map(&apply.rows, |row| Ok((row.key()?.number, row.value()?)))? {
+            if other.folder == deploy.folder {
+                sometimes!("a deploy superseded an older one");
+                other.superseded_by.clone_from(&deploy.id);
+                finish(apply, DeployKey { number, ..key }, &mut other, DeployState::Superseded, String::new())?;
+            }
+        }
+    }
+    deploy.set_state(DeployState::Running);
+    deploy.expires_ms = (ClusterTime(apply.head.cluster_time_ms) + DEPLOY_SILENCE_MAX).0;
+    OPEN_DEPLOYS.put(&mut apply.rows, key, deploy)
+}
+
+fn finish(
+    apply: &mut Apply<'_>,
+    key: DeployKey<'_>,
+    deploy: &mut Deploy,
+    state: DeployState,
+    result: String,
+) -> Result<(), Fault> {
+    deploy.set_state(state);
+    deploy.result = result;
+    deploy.ended_ms = calendar::now(&apply.head).unwrap_or_default().0;
+    OPEN_DEPLOYS.remove(&mut apply.rows, key)?;
+    ENDED_DEPLOYS.put(&mut apply.rows, key, deploy)
+}
+
+/// Refuses a change of a job that belongs to a deploy which is not running.
+pub(crate) fn refusal<'a>(apply: &Apply<'_>, kind: &'a Kind) -> Result<Option<Refusal<'a>>, Fault> {
+    let id = match kind {
+        Kind::PutJob(put) if !put.deploy.is_empty() => &put.deploy,
+        Kind::StopJob(stop) if !stop.deploy.is_empty() => &stop.deploy,
+        _ => return Ok(None),
+    };
+    let is_running = rows::deploy::find(&apply.rows, id)?.is_some_and(|it| it.state() == DeployState::Running);
+    Ok((!is_running).then(|| RefusalDetail::DeployNotRunning { deploy: id }.into()))
+}
+
+pub(crate) fn on_namespace_deleted(apply: &mut Apply<'_>, namespace: &str) -> Result<(), Fault> {
+    // The count stays, so that a client from before cannot mistake a new deploy for its own.
+    OPEN_DEPLOYS.under(namespace).clear(&mut apply.rows)?;
+    ENDED_DEPLOYS.under(namespace).clear(&mut apply.rows).map(drop)
+}

@@ -1,0 +1,150 @@
+//! Pipelines: their deploys, their permissions, and how they meet each other.
+
+use super::apply::{SERVICE, write};
+use super::secured::{Holder, Secured};
+use super::*;
+
+/// A cluster with the namespace `shop`, and a token that may deploy there.
+fn with_pipeline() -> (Secured, Holder) {
+    let cluster = Secured::start(&["--feature", "namespaces"]);
+    cluster.root().does("namespace create shop");
+    let pipeline = cluster.role("ci", "shop", "deploy");
+    (cluster, pipeline)
+}
+
+#[test]
+fn a_newer_apply_stops_an_older_one() {
+    let (cluster, pipeline) = with_pipeline();
+    // The older apply waits for this job until its successor has taken over.
+    write(
+        &cluster,
+        "jobs/api",
+        &format!("{SERVICE}\nenv.TAG = '{{var:tag}}'\nhealth.exec = ['test', '{{var:tag}}', '!=', 'old']"),
+    );
+    write(&cluster, "jobs/web", &format!("needs = ['api']\n{SERVICE}\nenv.TAG = '{{var:tag}}'"));
+    let apply = |tag: &str| format!("apply {} -n shop --var tag={tag} --note {tag}", cluster.path("jobs"));
+    let older = std::thread::scope(|scope| {
+        let older = scope.spawn(|| pipeline.runs(&apply("old")));
+        until("the older apply has begun", || pipeline.runs("job status shop:api").status.success());
+        // A commit that cannot be applied takes nothing over.
+        write(&cluster, "jobs/bad", "needs = ['none']\ncommand = ['true']");
+        pipeline.is_refused(&apply("broken"), "no such job");
+        assert_eq!(pipeline.json("deploy status shop:1")["state"], "running");
+        fs::remove_file(cluster.path("jobs/bad.toml")).unwrap();
+        assert_eq!(pipeline.json(&apply("new"))["deploy"], "shop:3");
+        older.join().unwrap()
+    });
+    assert_eq!(older.status.code(), Some(6), "{older:?}");
+    assert!(text(&older.stderr).contains("superseded by deploy shop:3 of token 1 (role ci) (new)"), "{older:?}");
+    assert_eq!(pipeline.json("job status shop:web")["version"], 1);
+    assert!(pipeline.does("job export shop:web").contains("\"new\""));
+    let deploys = pipeline.json("deploy list -n shop");
+    let seen = deploys.as_array().unwrap().iter().map(|it| format!("{} {}", it["note"], it["state"]).replace('"', ""));
+    assert_eq!(Vec::from_iter(seen), ["new succeeded", "broken failed", "old superseded"]);
+}
+
+#[test]
+fn a_commit_that_adds_a_namespace_still_stops_an_older_one() {
+    let (cluster, _) = with_pipeline();
+    let root = cluster.root();
+    write(&cluster, "old/jobs/slow", "namespace = 'shop'\ncommand = ['sleep', '600']");
+    write(&cluster, "new/jobs/added", "command = ['true']");
+    write(&cluster, "new/jobs/kept", "namespace = 'shop'\ncommand = ['true']");
+    let apply = |commit: &str| root.runs(&format!("apply {}/jobs --name jobs", cluster.path(commit))).status.code();
+    std::thread::scope(|scope| {
+        let older = scope.spawn(|| apply("old"));
+        until("the older apply has begun", || root.runs("job status shop:slow").status.success());
+        assert_eq!((apply("new"), older.join().unwrap()), (Some(0), Some(6)));
+    });
+    root.does("job stop shop:slow");
+}
+
+#[test]
+fn repeating_an_apply_does_not_hide_a_failed_restart() {
+    let cluster = Secured::start(&[]);
+    write(&cluster, "jobs/db", &format!("ports = {{ sql = '{{var:port}}' }}\n{SERVICE}"));
+    let ports = [(); 2].map(|()| running::free_port());
+    let web = format!("command = ['sh', '-c', 'grep -q {} db && exec sleep 600']", ports[0]);
+    let template = "template.db.text = '{{ service(\"db\")[0].port }}'";
+    write(&cluster, "jobs/web", &format!("run = 'always'\nupdate.min_healthy = '1s'\n{web}\n{template}"));
+    for (port, status) in [(ports[0], 0), (ports[1], 1), (ports[1], 1), (ports[0], 0)] {
+        let output = cluster.root().runs(&format!("apply {} --var port={port}", cluster.path("jobs")));
+        assert_eq!(output.status.code(), Some(status), "{output:?}");
+    }
+}
+
+#[test]
+fn the_cluster_finds_the_result_of_a_detached_change() {
+    let (cluster, pipeline) = with_pipeline();
+    write(&cluster, "jobs/bad", "command = ['false']");
+    pipeline.does(&format!("job run {} -n shop --detach --note 3f9c2ab", cluster.path("jobs/bad.toml")));
+    let waited = pipeline.runs("deploy status 1 -n shop --wait");
+    assert_eq!(waited.status.code(), Some(1));
+    assert!(["3f9c2ab", "run 1 failed"].iter().all(|it| text(&waited.stdout).contains(it)), "{waited:?}");
+}
+
+#[test]
+fn a_pipeline_assigns_only_the_roles_that_root_allows_and_a_viewer_checks() {
+    let (cluster, pipeline) = with_pipeline();
+    let (root, viewer) = (cluster.root(), cluster.role("review", "shop", "view"));
+    root.does("auth role add app");
+    root.does("auth role grant app readwrite /shop/ --prefix");
+    root.does("namespace create other");
+    root.does("namespace grant other app assignable");
+    fs::create_dir(cluster.path("jobs")).unwrap();
+    fs::write(cluster.path("jobs/data"), "x").unwrap();
+    write(&cluster, "jobs/web", "run = '@yearly'\nrole = 'app'\nartifacts = ['data']\ncommand = ['true']");
+    let apply = format!("apply {} -n shop", cluster.path("jobs"));
+    pipeline.is_refused(&apply, "assignable");
+    root.does("namespace grant shop app assignable");
+    assert_eq!(viewer.runs(&format!("{apply} --check")).status.code(), Some(5));
+    assert!(!viewer.runs(&apply).status.success());
+    pipeline.does(&apply);
+    viewer.does(&format!("{apply} --check"));
+    // Neither gains what the other may.
+    assert!(!pipeline.runs("kv put /shop/a b").status.success());
+    assert!(!cluster.holder(&root.does("token create --role app")).runs("job status shop:web").status.success());
+}
+
+#[test]
+fn pruning_spares_what_another_folder_uses() {
+    let cluster = Secured::start(&[]);
+    write(&cluster, "base/db", &format!("ports = ['sql']\n{SERVICE}"));
+    write(&cluster, "base/other", "command = ['true']");
+    write(&cluster, "app/web", &format!("template.db.text = '{{{{ service(\"db\") }}}}'\n{SERVICE}"));
+    for folder in ["base", "app"] {
+        cluster.root().does(&format!("apply {}", cluster.path(folder)));
+    }
+    fs::remove_file(cluster.path("base/db.toml")).unwrap();
+    let prune = format!("apply {} --prune", cluster.path("base"));
+    cluster.root().is_refused(&prune, "still used by web");
+    cluster.root().does("job stop web");
+    cluster.root().does(&prune);
+}
+
+#[test]
+fn apply_waits_for_the_restarts_that_it_causes() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    write(&cluster, "jobs/db", &format!("ports = ['sql']\nenv.TAG = '{{var:tag}}'\n{SERVICE}"));
+    write(&cluster, "jobs/web", &format!("template.db.text = '{{{{ service(\"db\")[0].port }}}}'\n{SERVICE}"));
+    for tag in ["1", "2"] {
+        root.does(&format!("apply {} --var tag={tag}", cluster.path("jobs")));
+        let read = root.does("task exec web/0 -- cat $TEMPLATE_DIR/db");
+        assert_eq!(read.trim(), root.ports("db")[0].to_string());
+    }
+}
+
+#[test]
+fn a_workers_metrics_stay_readable_without_a_server() {
+    let cluster = Secured::start(&["--role", "server"]);
+    let root = cluster.root();
+    let worker = cluster.worker("w1", Some(root.does("token create --worker").trim()));
+    let [known, unused] = [(); 2].map(|()| root.does("token create --role cairn:metrics"));
+    let scrape =
+        |token: &str| http_get(&worker.address, "/metrics", &format!("Authorization: Bearer {}\r\n", token.trim()));
+    until("the worker admits the token", || scrape(&known).starts_with("HTTP/1.1 200"));
+    cluster.server.kill();
+    assert!(scrape(&known).starts_with("HTTP/1.1 200"));
+    assert!(scrape(&unused).starts_with("HTTP/1.1 401"));
+}
