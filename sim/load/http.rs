@@ -1,7 +1,8 @@
 //! Load and oracle: two pipelines edit one job through the HTTP API, at any member.
 //!
 //! Each reads the job, appends its own mark to the command, and puts it with `replaces`. So the job must have the mark of
-//! every accepted change, and of none that was refused.
+//! every accepted change, and of none that was refused. Half of the changes have an `Idempotency-Key`. Those are sent
+//! twice at once and again afterwards, and all answers must name the same version and deploy.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -11,6 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use cairn_model::ids::Address;
 use cairn_model::io::{Io, RngStream};
+use futures_util::future::join;
 use http_body_util::{BodyExt as _, Full};
 use serde_json::{Value, json};
 use tonic::body::Body;
@@ -45,7 +47,27 @@ pub(super) async fn exchange(
     io.clock.timeout(CLIENT_TIMEOUT, answered).await.ok()?
 }
 
-fn is_planned(run: &Run) -> bool {
+/// `None` if the outcome is unknown. Otherwise the version and the deploy, if the change is accepted.
+async fn put(
+    io: &Io,
+    cluster: &Cluster,
+    to: Address,
+    (uri, key): (&str, Option<&str>),
+    body: Bytes,
+) -> Option<Option<(Value, Value)>> {
+    let mut request = http::Request::put(uri).header("content-type", "application/json");
+    if let Some(key) = key {
+        request = request.header("idempotency-key", key).header("prefer", "respond-async");
+    }
+    let (head, answer) = exchange(io, &to, request, body).await?;
+    cluster.world.trace.event(format_args!("a pipeline puts {uri}: {answer}"));
+    // An overload, or a body that came late or cut, says nothing about another request with the same key.
+    let is_of_this_copy = [408, 413, 429].contains(&head.status.as_u16());
+    let is_known = !head.status.is_server_error() && (key.is_none() || !is_of_this_copy);
+    is_known.then(|| head.status.is_success().then(|| (answer["version"].clone(), answer["deploy"].clone())))
+}
+
+pub(super) fn is_planned(run: &Run) -> bool {
     run.cluster.plan.has_team && run.cluster.plan.old == 0
 }
 
@@ -70,10 +92,26 @@ impl Pipelines {
         let mark = rng.bits().to_string();
         marks.push(json!(mark));
         sleep(Duration::from_millis(rng.range(0, 1_000))).await;
-        let put = http::Request::put(format!("{PATH}?replaces={version}")).header("content-type", "application/json");
-        let (head, answer) = exchange(io, &rng.pick(cluster.servers()).address(), put, job.to_string().into()).await?;
-        cluster.world.trace.event(format_args!("a pipeline adds {mark} to version {version}: {answer}"));
-        let is_accepted = Some(head.status).filter(|status| !status.is_server_error())?.is_success();
+        let key = rng.chance(500).then_some(&*mark);
+        let (uri, body) = (format!("{PATH}?replaces={version}&note={mark}"), Bytes::from(job.to_string()));
+        let send = |to: Address| put(io, cluster, to, (&uri, key), body.clone());
+        let [first, second, third] = [(); 3].map(|()| rng.pick(cluster.servers()).address());
+        let mut answers = Vec::new();
+        if key.is_some() {
+            let delay = Duration::from_millis(rng.range(0, 20));
+            let delayed = async {
+                sleep(delay).await;
+                send(second).await
+            };
+            let (one, other) = join(send(first), delayed).await;
+            answers.extend(one);
+            answers.extend(other);
+        }
+        answers.extend(send(third).await);
+        if answers.iter().any(|answer| *answer != answers[0]) {
+            cluster.watch.violations.add("requests with one key have one outcome", format!("{mark}: {answers:?}"));
+        }
+        let is_accepted = answers.first()?.is_some();
         self.0.lock().unwrap().insert(mark, is_accepted);
         Some(is_accepted)
     }

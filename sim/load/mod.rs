@@ -4,6 +4,7 @@
 //! clients.
 
 pub mod actors;
+mod applies;
 pub mod backup;
 pub mod compaction;
 mod containers;
@@ -96,6 +97,7 @@ impl Loads {
             Arc::<tasks::Submissions>::default(),
             Arc::new(team::Team),
             Arc::<http::Pipelines>::default(),
+            Arc::new(applies::Applies),
             Arc::new(readers::Readers),
             Arc::new(output::OutputReader),
             Arc::<tuples::Tuples>::default(),
