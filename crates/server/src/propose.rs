@@ -57,6 +57,18 @@ fn is_repeatable(command: &Checked) -> bool {
     }
 }
 
+/// Waits for a leader's answer. `None` if that member is `replaced` first.
+async fn unless<T>(replaced: impl Future<Output = ()>, answer: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        answer = answer => Some(answer),
+        () = replaced => {
+            sometimes!("a new leader ended a wait for the old one");
+            None
+        }
+    }
+}
+
 impl Server {
     /// Executes a command. When the reply is returned, the local state reflects the command too.
     ///
@@ -130,14 +142,7 @@ impl Server {
 
     /// Waits for an answer of `leader`. `None` if that member is replaced first.
     pub async fn unless_deposed<T>(&self, leader: NodeId, answer: impl Future<Output = T>) -> Option<T> {
-        tokio::select! {
-            biased;
-            answer = answer => Some(answer),
-            () = self.raft.deposed(leader) => {
-                sometimes!("a new leader ended a wait for the old one");
-                None
-            }
-        }
+        unless(self.raft.deposed(leader), answer).await
     }
 
     /// Proposes a command here if this member leads, and forwards it to the leader otherwise.
@@ -160,7 +165,15 @@ impl Server {
                     (traits.has_short_reply && !first && permit.lane != Lane::Costly).then_some(permit.lane);
                 let (passed, moved) = ((command.encoded(), shares_call), self.raft.other_leader(leader));
                 let forwarded = self.forwarder.pass_in_lane(leader, channel, passed, deadline, moved);
-                let answer = Box::pin(self.unless_deposed(leader, forwarded)).await.ok_or_else(unknown_outcome)?;
+                // A leader that has handed over may be slow to answer. The new one can repeat a short reply.
+                let replaced = async {
+                    if is_repeatable(command) && traits.has_short_reply {
+                        self.raft.other_leader(leader).await;
+                    } else {
+                        self.raft.deposed(leader).await;
+                    }
+                };
+                let answer = Box::pin(unless(replaced, forwarded)).await.ok_or_else(unknown_outcome)?;
                 drop(permit);
                 let answer = match answer {
                     // The leader has stepped down before it proposed the command.
