@@ -16,6 +16,13 @@ const HEDGE_COST: u32 = 10;
 /// The hedges that may lose in a row.
 const HEDGES_MAX: u32 = 4;
 
+/// How long a member may hold each request of a wait for a result. A held request is hedged only after that time, so the
+/// first is short: it finds a member whose state is stalled. The others are shorter than the default attempt timeout.
+pub(super) fn long_polls() -> impl FnMut() -> Duration {
+    let mut next = HEDGE_DELAY;
+    move || std::mem::replace(&mut next, Duration::from_secs(2))
+}
+
 /// How a request is hedged.
 pub(super) struct Hedging<T> {
     /// How long the first member has for itself.

@@ -16,10 +16,9 @@ use cairn_model::proto::v1::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::hedging::long_polls;
 use super::{Client, ClientError, unexpected};
 
-/// How long a member holds a long poll for a result. Shorter than the default attempt timeout.
-const WAIT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// A call of a handler, with its options; see [`Client::handler`].
@@ -120,8 +119,9 @@ impl Client {
 
     #[doc(hidden)]
     pub async fn outcome(&self, id: &str) -> Result<CallOutcome, ClientError> {
+        let mut wait = long_polls();
         loop {
-            match self.invocation(id, WAIT).await.map(|found| found.outcome) {
+            match self.invocation(id, wait()).await.map(|found| found.outcome) {
                 // A failed read does not affect the call.
                 Err(ClientError::Unavailable(_)) => self.pause(PAUSE).await,
                 Ok(None) => {}

@@ -15,10 +15,9 @@ use cairn_model::rules::{format, workflow};
 use cairn_model::time::WallTime;
 use tonic::{Request, Streaming};
 
+use super::hedging::long_polls;
 use super::{Client, ClientError, unexpected};
 
-/// How long a member holds a long poll for a run's end. Shorter than the default attempt timeout.
-const WAIT: Duration = Duration::from_secs(2);
 /// The delay before a failed poll is retried.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -92,8 +91,9 @@ impl Client {
     /// See [`ClientError`]. `Invalid` if there is no such run, or it is stuck.
     pub async fn run_result(&self, workflow: &str, id: &str) -> Result<(Run, RunEntry), ClientError> {
         let mut from = 0;
+        let mut wait = long_polls();
         loop {
-            let wait_ms = WAIT.as_millis() as u64;
+            let wait_ms = wait().as_millis() as u64;
             let found = self.await_run(GetRun { workflow: workflow.into(), id: id.into(), from, wait_ms }).await;
             let GetRunReply { run, entries, .. } = match found {
                 // A failed read does not affect the run, so keep polling.
