@@ -40,6 +40,8 @@ pub(crate) enum Request {
     Renew,
     /// Of a deployment's handler.
     Call,
+    /// The same, when the lost node has had time to become a suspect.
+    LateCall,
     /// Until the task has ended.
     Task,
     /// Until no published address of a service leads to the lost host.
@@ -117,7 +119,9 @@ impl Callers {
             Request::Put => client.put("failover", "value", None).await.map(|_| true),
             Request::Get => client.get("failover").await.map(|_| true),
             Request::Renew => self.renewer.keep_lease_alive(self.lease).await.map(|_| true),
-            Request::Call => Ok(client.handler(drill::SERVICE, "", "run").call::<u64>(&()).await?.is_ok()),
+            Request::Call | Request::LateCall => {
+                Ok(client.handler(drill::SERVICE, "", "run").call::<u64>(&()).await?.is_ok())
+            }
             Request::Task => {
                 let id = TaskId(client.submit_task(program("1")).await?.id);
                 loop {
@@ -186,12 +190,12 @@ async fn measure(cluster: &Cluster, callers: &Arc<Callers>) -> Measured {
     let after_fault = async {
         sleep(at + Duration::from_millis(1)).await;
         *callers.lost.lock().unwrap() = outage.loses_instances().then(|| cluster.id(outage.victim));
-        let tasks = async {
+        let late = async {
             sleep(SUSPECTED_AFTER).await;
-            callers.longest_waits(&[Request::Task], Duration::from_secs(1)).await
+            callers.longest_waits(&[Request::Task, Request::LateCall], Duration::from_secs(1)).await
         };
-        let (mut waits, of_tasks) = tokio::join!(callers.longest_waits(&requests, WATCHED), tasks);
-        waits.extend(of_tasks);
+        let (mut waits, late) = tokio::join!(callers.longest_waits(&requests, WATCHED), late);
+        waits.extend(late);
         waits
     };
     let (_, waits) = tokio::join!(callers.longest_waits(&requests, at), after_fault);

@@ -88,9 +88,7 @@ impl Outage {
             // It leads for up to two more election timeouts, so the outage may outlast a client's attempt and its hedges.
             // The calls that it appends meanwhile may have begun there, and wait for its lease.
             (Role::Leader, Kind::Deaf) => [7_000, 10_000, 7_000],
-            // Such a member still forwards commands, so a client may then ask it for a call's result. That request is hedged
-            // only after the time for which a member may hold it.
-            (Role::Leader, Kind::Disk) => [2_500, 4_500, 2_500],
+            (Role::Leader, Kind::Disk) => [2_500, 3_500, 2_500],
             (Role::Follower, Kind::Disk) => [800, 2_500, 800],
             (Role::Follower, Kind::Killed) => [300, 1_200, 1_500],
             (Role::Follower, Kind::Silent | Kind::Deaf) => [800, 1_500, 2_000],
@@ -99,7 +97,10 @@ impl Outage {
         };
         Duration::from_millis(match request {
             Request::Put | Request::Get | Request::Renew => store,
-            Request::Call => call,
+            // A stalled disk still completes a write now and then. A call that the member acknowledges before it is a
+            // suspect may have begun there, and waits for its lease.
+            Request::Call if self.kind == Kind::Disk => 7_500,
+            Request::Call | Request::LateCall => call,
             Request::Address => address,
             Request::Task => store + 1_000,
         })
