@@ -20,21 +20,26 @@ def as_alice(script, statuses=(0,)):
     return sh(script, statuses, cwd=LAB / "shop", env=os.environ | login)
 
 
-def deploy():
+def prepare(image="oci:$BUILDS/oci:all"):
+    """Copies the shop, with this image in place of the public ones, and follows its README up to the deploy."""
     sh(f"""mkdir -p shop/build; cp -r $BUILDS/{{packages,shop}} shop/build; cp {REPOSITORY}/examples/shop/*.* shop
-        sed -Ei "s#^(postgres|python|nginx) = .*#\\1 = 'oci:$BUILDS/oci:all'#" shop/*.toml
+        sed -Ei "s#^(postgres|python|nginx) = .*#\\1 = '{image}'#" shop/*.toml
         sed -i "s#^bucket = .*#bucket = '$BUCKET'#" shop/db.toml""")
     # A scheduled backup that met an accident would stay a problem for an hour. postgres.py tests the schedule.
     sh(r"""sed -i '/^run = "0 /d' shop/db.toml""")
     sh(*README["Permissions"])
+
+
+def deploy():
+    prepare()
     assert "{tea}" in as_alice(*README["Deploy"])
 
 
 class Customers:
     """Each repeats a request, at any worker, until it is answered."""
 
-    def __init__(self):
-        self.ledger = {"cart-1": (1, ["tea"])}
+    def __init__(self, is_first_ordered=True):
+        self.ledger = {"cart-1": (1, ["tea"])} if is_first_ordered else {}
         self.failures = []
         self.waits = []
         self.failed_at = {}
