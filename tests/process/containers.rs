@@ -95,8 +95,9 @@ fn an_apply_asks_once_for_a_tag_and_ignores_a_new_index() {
         let kind = "application/vnd.oci.image.index.v1+json";
         let index = serde_json::json!({ "schemaVersion": 2, "mediaType": kind, "manifests": [manifest] });
         cluster.shell(&format!(
-            "curl -sSf --noproxy '*' -u ann:sesame -X PUT -H 'Content-Type: {kind}' -d '{index}' {registry}/v2/shop/web/manifests/1"
-        ));
+            "curl -sSf --noproxy '*' -u ann:sesame -X PUT -H 'Content-Type: {kind}' -d '{index}' {registry}/v2/shop/web/manifests/1
+             printf %s '{index}' | sha256sum | head -c 64"
+        ))
     };
     let image = format!("image = {{ name = '{registry}/shop/web:1', credentials = '{{key:/secrets/registry}}' }}");
     let add = |name: &str| apply::write(cluster, &format!("jobs/{name}"), &format!("run = '@yearly'\n{image}"));
@@ -116,6 +117,11 @@ fn an_apply_asks_once_for_a_tag_and_ignores_a_new_index() {
     add("c");
     assert_eq!(apply(" --pull missing"), (1, 0));
     assert_eq!(apply("").0, 3);
+    for (build, changes) in [(3, 1), (4, 0)] {
+        let pinned = image.replace("web:1", &format!("web@sha256:{}", push_index(build)));
+        apply::write(cluster, "jobs/a", &format!("run = '@yearly'\n{pinned}"));
+        assert_eq!(apply("").0, changes);
+    }
 }
 
 #[test]
