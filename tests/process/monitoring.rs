@@ -197,3 +197,21 @@ fn sampled_spans_wait_for_their_collector() {
     assert_eq!(received.headers.get("x-api-key").unwrap(), "a key");
     assert!(received.spans.iter().all(|span| span.trace_id == 1_u128.to_be_bytes()));
 }
+
+#[test]
+fn bytes_and_errors_are_counted_for_each_peer() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = three(dir.path());
+    let address = nodes[0].address.clone();
+    let count = |name: &str, peer: u64| -> u64 {
+        let series = format!("cairn_peer_{name}_total{{peer=\"{peer}\"}} ");
+        http_get(&address, "/metrics", "").lines().find_map(|line| line.strip_prefix(&series)).unwrap().parse().unwrap()
+    };
+    assert!(nodes[0].kv(&["put", "large", &"x".repeat(100_000)]).status.success());
+    until("the value has travelled", || {
+        [2, 3].iter().any(|it| count("sent_bytes", *it) + count("received_bytes", *it) > 100_000)
+    });
+    let before = count("send_errors", 3);
+    nodes.pop().unwrap().kill();
+    until("the lost member has errors", || count("send_errors", 3) > before && count("receive_errors", 3) > 0);
+}

@@ -6,6 +6,7 @@
 pub mod calls;
 pub(crate) mod history;
 pub mod logs;
+pub mod peers;
 pub mod tracer;
 
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -125,6 +126,8 @@ pub struct Metrics {
     #[doc(hidden)]
     pub round_trips: Labelled,
     #[doc(hidden)]
+    pub peers: Arc<peers::Peers>,
+    #[doc(hidden)]
     pub backups: Count,
     #[doc(hidden)]
     pub last_backup: Level,
@@ -191,6 +194,7 @@ impl Metrics {
                 "peer_round_trip_seconds",
                 "The last round trip to each member; +Inf without an answer",
             ),
+            peers: Arc::new(peers::Peers::new(r)),
             backups: add(r, "backups", "Backups that the member has sent to their end"),
             last_backup: add(r, "backup_last_timestamp_seconds", "When it sent the last; 0 if none since its start"),
             log_lines_shipped: add(r, "log_lines_shipped", "Lines of output that the collector has taken"),

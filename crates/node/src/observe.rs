@@ -37,6 +37,7 @@ pub(crate) async fn sample(server: Arc<Server>) {
         let others: Vec<NodeId> =
             status.voters.iter().chain(&status.learners).copied().filter(|id| *id != status.id).collect();
         let times = join_all(others.iter().map(|id| round_trip(&server, *id))).await;
+        metrics.peers.forget_unused();
         metrics.round_trips.clear();
         for (id, seconds) in others.iter().zip(times) {
             metrics.round_trips.get_or_create(&[("peer", id.to_string())]).set(seconds.unwrap_or(f64::INFINITY));

@@ -148,6 +148,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
     let (news_sender, news) = mpsc::channel(limits::MEMBERS_MAX);
     let (staged_sender, staged) = mpsc::channel(1);
     let mut transport = Transport::new(io.clone(), identity, incarnation, (address, format), news_sender);
+    transport.traffic = metrics.peers.clone();
     // The addresses from the join reply are used only until the state has its own.
     if applied == Index(0) {
         first_peers.into_iter().for_each(|(id, address)| transport.introduce(id, address));
@@ -523,8 +524,9 @@ impl Manager {
         };
         self.fetches += 1;
         let (number, staged, what) = (self.fetches, self.staged.clone(), announced.clone());
-        let fetch =
-            snapshot::fetch(self.io.clone(), self.transport.hello(from), address, announced, self.snapshots.clone());
+        let hello = self.transport.hello(from);
+        let traffic = self.metrics.peers.of(from);
+        let fetch = snapshot::fetch(self.io.clone(), hello, traffic, address, announced, self.snapshots.clone());
         let task = async move {
             let whole = fetch.await;
             let _ = staged.send((number, what, whole)).await;
@@ -872,6 +874,7 @@ impl Manager {
             let announces = message.get_msg_type() == MessageType::MsgSnapshot;
             if !self.transport.send(message) {
                 self.metrics.messages_dropped.inc();
+                self.metrics.peers.of(to).send_errors.inc();
                 if announces {
                     self.core.on_snapshot_failed(to);
                 } else {

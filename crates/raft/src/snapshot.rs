@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairn_metrics::peers::Traffic;
 use cairn_model::backoff::Backoff;
 use cairn_model::entry::Step;
 use cairn_model::error::{Context, Fault, ImportError};
@@ -443,6 +444,7 @@ pub(crate) async fn read(jobs: &mpsc::Sender<SnapshotJob>, position: (Index, Ter
 pub(crate) async fn fetch(
     io: Io,
     hello: Hello,
+    traffic: Arc<Traffic>,
     address: Address,
     announced: Announced,
     jobs: mpsc::Sender<SnapshotJob>,
@@ -460,7 +462,7 @@ pub(crate) async fn fetch(
     let mut failures = 0;
     loop {
         let before = next;
-        match fetch_from(&io, &hello, &address, &announced, &jobs, &mut next).await {
+        match fetch_from(&io, &hello, &traffic, &address, &announced, &jobs, &mut next).await {
             Ok(()) => break,
             Err(Broken::ForGood(why)) => {
                 tracing::warn!(%from, %index, why, "a snapshot could not be fetched");
@@ -469,6 +471,7 @@ pub(crate) async fn fetch(
             Err(Broken::ForNow(why)) => {
                 sometimes!(next > 0, "the stream of a snapshot broke and went on where it was");
                 tracing::info!(%from, %index, next, why, "the stream of a snapshot broke");
+                traffic.receive_errors.inc();
                 failures = if next > before { 0 } else { failures + 1 };
                 if failures == SNAPSHOT_ATTEMPTS_MAX {
                     return false;
@@ -495,6 +498,7 @@ enum Broken {
 async fn fetch_from(
     io: &Io,
     hello: &Hello,
+    traffic: &Traffic,
     address: &Address,
     announced: &Announced,
     jobs: &mpsc::Sender<SnapshotJob>,
@@ -517,6 +521,7 @@ async fn fetch_from(
         let chunk = io.clock.timeout(SNAPSHOT_PATIENCE, chunks.message()).await.map_err(stalled)?.map_err(broken)?;
         // A stream that was cut short may look like one that ended.
         let chunk = chunk.ok_or_else(|| Broken::ForNow(format!("it ended at chunk {next}")))?;
+        traffic.received_bytes.inc_by(prost::Message::encoded_len(&chunk) as u64);
         let chunk = codec::chunk_from_wire(*next, chunk).map_err(|error| Broken::ForNow(error.to_string()))?;
         ask(jobs, |reply| SnapshotJob::Add { chunk, reply }).await.map_err(Broken::ForGood)?;
         *next += 1;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use cairn_metrics::peers::{Peers, Traffic};
 use cairn_model::backoff::Backoff;
 use cairn_model::error::Repeats;
 pub use cairn_model::headers::{CLUSTER, TO};
@@ -100,6 +101,8 @@ pub struct Transport {
     introduced: BTreeMap<NodeId, Address>,
     links: BTreeMap<NodeId, Link>,
     news: mpsc::Sender<News>,
+    /// Where the links count their traffic.
+    pub(crate) traffic: Arc<Peers>,
     /// Sent with every frame.
     apply_lag_ms: Arc<AtomicU64>,
 }
@@ -135,7 +138,19 @@ impl Transport {
         news: mpsc::Sender<News>,
     ) -> Self {
         let (known, introduced, links, apply_lag_ms) = Default::default();
-        Self { io, identity, incarnation, address, format, known, introduced, links, news, apply_lag_ms }
+        Self {
+            io,
+            identity,
+            incarnation,
+            address,
+            format,
+            known,
+            introduced,
+            links,
+            news,
+            traffic: Arc::default(),
+            apply_lag_ms,
+        }
     }
 
     pub(crate) fn set_apply_lag(&self, lag: Duration) {
@@ -202,7 +217,11 @@ impl Transport {
         let (sender, queue) = mpsc::channel(PEER_QUEUE_MAX);
         let hello = self.hello(to);
         let is_refused = Arc::<AtomicBool>::default();
-        let shared = LinkShared { is_refused: is_refused.clone(), apply_lag_ms: self.apply_lag_ms.clone() };
+        let shared = LinkShared {
+            is_refused: is_refused.clone(),
+            apply_lag_ms: self.apply_lag_ms.clone(),
+            traffic: self.traffic.of(to),
+        };
         let task = run_link(self.io.clone(), hello, addresses.clone(), queue, self.news.clone(), shared);
         Link { addresses, queue: sender, is_refused, _task: self.io.spawn.spawn("peer stream", Box::pin(task)) }
     }
@@ -220,6 +239,7 @@ impl Transport {
 
 /// What a link's task shares with the transport.
 struct LinkShared {
+    traffic: Arc<Traffic>,
     is_refused: Arc<AtomicBool>,
     apply_lag_ms: Arc<AtomicU64>,
 }
@@ -231,7 +251,7 @@ async fn run_link(
     addresses: Vec<Address>,
     mut queue: mpsc::Receiver<Message>,
     news: mpsc::Sender<News>,
-    LinkShared { is_refused, apply_lag_ms }: LinkShared,
+    LinkShared { is_refused, apply_lag_ms, traffic }: LinkShared,
 ) {
     let mut jitter = io.rng.stream(&format!("reconnect to {}", hello.to));
     let mut backoff = Backoff::new(RECONNECT_PAUSE_MIN, RECONNECT_PAUSE_MAX);
@@ -246,7 +266,7 @@ async fn run_link(
         let mut client = PeerClient::new(io.network.connect(address));
         {
             let call = std::pin::pin!(client.raft(request));
-            let feed = std::pin::pin!(feed(&*io.clock, &apply_lag_ms, &mut queue, frames));
+            let feed = std::pin::pin!(feed(&*io.clock, &apply_lag_ms, &traffic, &mut queue, frames));
             match select(call, feed).await {
                 Either::Left((Err(status), _)) => {
                     if status.metadata().contains_key(REMOVED) {
@@ -263,6 +283,7 @@ async fn run_link(
                 Either::Right((Feed::StreamClosed, _)) => {}
             }
         }
+        traffic.send_errors.inc();
         // If the queue is full, this report is redundant.
         let _ = news.try_send(News::Unreachable(hello.to));
         if io.clock.now().since(opened) > RECONNECT_PAUSE_MAX {
@@ -285,6 +306,7 @@ enum Feed {
 async fn feed(
     clock: &dyn Clock,
     apply_lag_ms: &AtomicU64,
+    traffic: &Traffic,
     queue: &mut mpsc::Receiver<Message>,
     frames: mpsc::Sender<v1::RaftFrame>,
 ) -> Feed {
@@ -300,11 +322,13 @@ async fn feed(
             bytes += size(&message);
             messages.push(codec::message_to_wire(&message));
         }
-        room.send(v1::RaftFrame {
+        let frame = v1::RaftFrame {
             messages: std::mem::take(&mut messages),
             wall_ms: clock.wall().0,
             apply_lag_ms: apply_lag_ms.load(Relaxed),
-        });
+        };
+        traffic.sent_bytes.inc_by(prost::Message::encoded_len(&frame) as u64);
+        room.send(frame);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cairn_metrics::peers::Traffic;
 use cairn_model::error::Repeats;
 use cairn_model::ids::{Index, NodeId, Term};
 use cairn_model::limits::RECONNECT_PAUSE_MAX;
@@ -12,7 +13,9 @@ use cairn_raft::snapshot::Chunk;
 use cairn_raft::transport::{Hello, REMOVED};
 use cairn_server::{Server, internal};
 use cairn_state::member;
+use futures_util::TryStreamExt as _;
 use futures_util::stream::{self, BoxStream};
+use prost::Message as _;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -63,15 +66,9 @@ impl PeerService {
         }
         Ok(())
     }
-}
 
-#[tonic::async_trait]
-impl v1::peer_server::Peer for PeerService {
-    async fn raft(&self, request: Request<Streaming<RaftFrame>>) -> Result<Response<RaftFrameReply>, Status> {
-        // Refuse a removed member before its first frame: it may never send one.
-        let hello = self.greet(request.metadata())?;
-        let _hearing = self.0.raft.hear(&hello);
-        let mut frames = request.into_inner();
+    /// Passes the messages of a peer's stream to Raft, until it ends.
+    async fn receive(&self, hello: &Hello, mut frames: Streaming<RaftFrame>, traffic: &Traffic) -> Result<(), Status> {
         let clock = &self.0.io.clock;
         loop {
             // Check on an idle stream too: a removed learner receives no messages, so it sends none.
@@ -81,8 +78,9 @@ impl v1::peer_server::Peer for PeerService {
                 Err(_) => continue,
                 Ok(frame) => frame?,
             };
-            let Some(frame) = frame else { break };
-            self.0.raft.note_heard(&hello, WallTime(frame.wall_ms));
+            let Some(frame) = frame else { return Ok(()) };
+            traffic.received_bytes.inc_by(frame.encoded_len() as u64);
+            self.0.raft.note_heard(hello, WallTime(frame.wall_ms));
             self.0.raft.note_apply_lag(hello.from, std::time::Duration::from_millis(frame.apply_lag_ms));
             let decode =
                 |wire| codec::message_from_wire(wire).map_err(|error| Status::invalid_argument(error.to_string()));
@@ -95,7 +93,22 @@ impl v1::peer_server::Peer for PeerService {
             }
             if !self.0.raft.deliver(messages) {
                 tracing::warn!(from = %hello.from, "too many frames are queued: dropped one");
+                traffic.receive_errors.inc();
             }
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl v1::peer_server::Peer for PeerService {
+    async fn raft(&self, request: Request<Streaming<RaftFrame>>) -> Result<Response<RaftFrameReply>, Status> {
+        // Refuse a removed member before its first frame: it may never send one.
+        let hello = self.greet(request.metadata())?;
+        let _hearing = self.0.raft.hear(&hello);
+        let traffic = self.0.metrics.peers.of(hello.from);
+        if let Err(status) = self.receive(&hello, request.into_inner(), &traffic).await {
+            traffic.receive_errors.inc();
+            return Err(status);
         }
         Ok(Response::new(RaftFrameReply {}))
     }
@@ -117,6 +130,8 @@ impl v1::peer_server::Peer for PeerService {
                 }
             }
         });
+        let traffic = self.0.metrics.peers.of(from);
+        let chunks = chunks.inspect_ok(move |chunk| _ = traffic.sent_bytes.inc_by(chunk.encoded_len() as u64));
         Ok(Response::new(Box::pin(chunks)))
     }
 }
