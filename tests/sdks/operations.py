@@ -422,6 +422,9 @@ def a_stopping_member_lets_its_steps_end_and_takes_no_calls(stack):
     others = [Cairn(stack, "--join", first.address) for _ in range(2)]
     until("three vote", lambda: [it["role"] for it in first.json("cluster", "status")["members"]] == ["voter"] * 3)
     first.program.process.terminate()
+    until("its health fails", lambda: first.request("GET", "/restate/health").status == 503)
+    port = int(first.address.rsplit(":", 1)[1])
+    same([request(port, "GET", path).status for path in ("/health", "/readyz", "/livez")], [503, 503, 200])
     it, large = Client(others[0], "a"), "x" * 4_000_000
     # This outlasts the member's lease, and passes the largest entries between members.
     for _ in range(3):

@@ -292,11 +292,11 @@ impl Node {
     /// Shuts the node down gracefully. The node shuts its actor nodes down, stops accepting work, drains or [keeps](NodeBuilder::keep_tasks) its
     /// tasks, transfers leadership, makes its state durable, and finishes the calls in flight.
     pub async fn stop(mut self) {
+        self.health.end();
         let systems = std::mem::take(&mut *self.systems.lock().expect("no code panics while it holds the actor nodes"));
         for owner in systems.into_iter().rev() {
             owner.release().shutdown().await;
         }
-        self.health.end();
         // The handlers may run in this node's tasks.
         if let Life::Member { invoker, .. } = &mut self.life
             && let Some(invoker) = invoker.take()

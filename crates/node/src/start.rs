@@ -193,7 +193,7 @@ impl NodeBuilder {
         let mut serve = |listener: Box<dyn cairn_model::io::Listener>, port| {
             let address = listener.address();
             let (serving, listening) =
-                Serving::start(&io, listener, api::ingress::handler(&server, port), self.threads);
+                Serving::start(&io, listener, api::ingress::handler(&server, health.clone(), port), self.threads);
             tasks.push(listening);
             (address, serving)
         };

@@ -36,6 +36,11 @@ impl Health {
         self.change(|state| state.ended = true);
     }
 
+    /// Whether the node is shutting down.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.0.state.lock().expect("no code panics while it holds two flags").ended
+    }
+
     fn change(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.0.state.lock().expect("no code panics while it holds two flags"));
         self.0.changed.notify_waiters();

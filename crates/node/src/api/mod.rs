@@ -188,7 +188,7 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
         .prepare();
     let plain = metrics::route(node.clone(), surveyor.clone())
         .merge(rest::routes(node, &surveyor))
-        .merge(probe::routes(node.clone()))
+        .merge(probe::routes(node.clone(), health))
         .merge(workflow::http::routes(node.clone()));
     let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);
     let calls = dispatch::handler(node.clone(), events_max, handler_of(routes.into()));
@@ -229,7 +229,7 @@ pub(crate) fn worker_routes_on(
             server: None,
         }))
         .prepare();
-    let plain = metrics::plain_route(metrics.clone(), io).merge(probe::worker_routes(worker.remote.clone()));
+    let plain = metrics::plain_route(metrics.clone(), io).merge(probe::worker_routes(worker.remote.clone(), health));
     let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);
     Routes::from(routes.layer(from_fn_with_state(worker.clone(), admission::admit_members)))
 }

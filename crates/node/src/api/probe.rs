@@ -9,13 +9,14 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use cairn_model::io::{HEALTH, LIVEZ, READYZ, VERSION, is_grpc};
 use cairn_server::Server;
 use tonic::Status;
 
-use super::Entered;
+use super::{Entered, Health};
 use crate::remote::Remote;
 
 /// The etcd version whose API is implemented. Clients use it to detect features.
@@ -36,20 +37,33 @@ const JSON: [(axum::http::HeaderName, &str); 1] = [(CONTENT_TYPE, "application/j
 type Asking = State<(Arc<Server>, Arc<AtomicUsize>)>;
 
 /// The routes of a member that keeps the state.
-pub fn routes(node: Arc<Server>) -> Router {
-    let routes = Router::new().route(HEALTH, get(health)).route(LIVEZ, get(livez)).route(READYZ, get(readyz));
-    routes.route(VERSION, get(version)).with_state((node, Arc::default()))
+pub fn routes(node: Arc<Server>, status: &Health) -> Router {
+    let routes = Router::new().route(HEALTH, get(health)).route(READYZ, get(readyz));
+    let routes = routes.route_layer(from_fn_with_state(status.clone(), unless_stopping));
+    routes.route(LIVEZ, get(livez)).route(VERSION, get(version)).with_state((node, Arc::default()))
 }
 
 /// The routes of a worker-only node. It is healthy and ready while a server sends it its assignments.
-pub(super) fn worker_routes(remote: Arc<Remote>) -> Router {
+pub(super) fn worker_routes(remote: Arc<Remote>, status: &Health) -> Router {
     let health = async |State(remote): State<Arc<Remote>>| match remote.trouble() {
         None => (StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#.to_owned()),
         Some(why) => (StatusCode::SERVICE_UNAVAILABLE, JSON, format!(r#"{{"health":"false","reason":"{why}"}}"#)),
     };
     let readyz = async |State(remote): State<Arc<Remote>>| told(remote.trouble().map(|_| "assignments"));
     let routes = Router::new().route(HEALTH, get(health)).route(READYZ, get(readyz));
+    let routes = routes.route_layer(from_fn_with_state(status.clone(), unless_stopping));
     routes.route(LIVEZ, get(async || told(None))).with_state(remote)
+}
+
+/// Fails a probe from the start of a graceful stop, so that load balancers leave the node before its ports close.
+async fn unless_stopping(State(status): State<Health>, request: Request, probe: Next) -> Response {
+    if !status.has_ended() {
+        probe.run(request).await
+    } else if request.uri().path() == HEALTH {
+        (StatusCode::SERVICE_UNAVAILABLE, JSON, r#"{"health":"false","reason":"the node is stopping"}"#).into_response()
+    } else {
+        told(Some("shutdown"))
+    }
 }
 
 /// The request's query parameters. They are not percent-decoded: none that is recognized here needs it.

@@ -73,6 +73,7 @@ pub(crate) enum Port {
 
 struct Ingress {
     server: Arc<Server>,
+    health: super::Health,
     port: Port,
     requests: Arc<AtomicUsize>,
     /// Of the bodies that are not committed yet.
@@ -82,9 +83,14 @@ struct Ingress {
 type Answer = Result<Response<Body>, Refusal>;
 
 /// The handler of one of the listeners.
-pub(crate) fn handler(server: &Arc<Server>, port: Port) -> Handler {
-    let ingress =
-        Arc::new(Ingress { server: server.clone(), port, requests: Arc::default(), bytes: AtomicUsize::new(0) });
+pub(crate) fn handler(server: &Arc<Server>, health: super::Health, port: Port) -> Handler {
+    let ingress = Arc::new(Ingress {
+        server: server.clone(),
+        health,
+        port,
+        requests: Arc::default(),
+        bytes: AtomicUsize::new(0),
+    });
     Arc::new(move |request: Request<Body>| {
         let ingress = ingress.clone();
         Box::pin(async move {
@@ -214,6 +220,9 @@ impl Ingress {
     }
 
     fn health(&self) -> Answer {
+        if self.health.has_ended() {
+            return Err((503, "this member is stopping".into()));
+        }
         match self.server.has_caught_up() && self.server.raft.status().leader.is_some() {
             true => Ok(document(200, &json!({}))),
             false => Err((503, "this member knows no leader".into())),
