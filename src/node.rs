@@ -26,8 +26,8 @@
 
 #[doc(inline)]
 pub use cairn_node::{
-    Flow, History, Identity, Membership, Node, NodeBuilder, Offer, Origin, Retention, Role, Status, WorkerConfig,
-    restore,
+    Flow, History, Identity, Leadership, Membership, Node, NodeBuilder, Offer, Origin, Retention, Role, SharedNode,
+    Status, WorkerConfig, restore,
 };
 
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]

@@ -84,3 +84,24 @@ async fn who_accepts_and_never_answers_in_tls_is_given_up() {
     let answer = tokio::time::timeout(PATIENCE, asked).await.expect("it waits for ever");
     assert_eq!(answer.unwrap_err().code(), tonic::Code::Unavailable);
 }
+
+#[tokio::test]
+async fn a_shared_handle_serves_other_tasks_and_does_not_keep_the_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = cairn::open(dir.path()).await.unwrap();
+    let shared = node.shared();
+    let clone = shared.clone();
+    tokio::spawn(async move { clone.client(PATIENCE).put("k", "v", None).await }).await.unwrap().unwrap();
+    let mut changes = shared.leadership_changes();
+    let first = changes.next().await.unwrap();
+    assert_eq!(first.leader, Some(shared.identity().id));
+    let client = shared.client(std::time::Duration::from_millis(200));
+    node.stop().await;
+
+    let node = cairn::open(dir.path()).await.unwrap();
+    assert!(shared.status().is_none() && client.get("k").await.is_err());
+    while changes.next().await.is_some() {}
+    let second = node.leadership_changes().next().await.unwrap();
+    assert!(second.leader == first.leader && second.term > first.term);
+    node.stop().await;
+}

@@ -35,13 +35,13 @@ mod restore;
 pub mod salvage;
 mod scrapers;
 mod scrub;
+mod shared;
 mod space;
 mod start;
 pub mod state_machine;
 pub mod watchdog;
 mod worker_only;
 
-use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ pub use cairn_model::consensus::Status;
 #[doc(inline)]
 pub use cairn_model::history::History;
 use cairn_model::ids::{Address, Incarnation, NodeId};
-use cairn_model::io::{Channel, Handler, Io, Listener, Shown, TaskHandle};
+use cairn_model::io::{Channel, Handler, Io, Listener, TaskHandle};
 use cairn_model::limits;
 #[doc(inline)]
 pub use cairn_raft::core::Flow;
@@ -67,10 +67,8 @@ use cairn_worker::Worker;
 #[doc(inline)]
 pub use cairn_worker::{Offer, WorkerConfig};
 use futures_util::FutureExt as _;
-use futures_util::future::{Either, select};
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::oneshot;
-use tower::service_fn;
 
 pub use self::builder::{NodeBuilder, Origin, Role};
 pub use self::certificate::AUTHORITIES_FILE;
@@ -78,6 +76,7 @@ pub use self::enrol::{has_credential, known_servers};
 pub use self::identity::found;
 pub use self::reset::reset;
 pub use self::restore::{restore, restore_etcd, restore_with};
+pub use self::shared::{Leadership, SharedNode};
 use crate::api::Health;
 use crate::remote::Remote;
 
@@ -199,7 +198,7 @@ impl Node {
     /// Creates an in-process client that calls this node without a socket. Calls time out after `timeout`. A
     /// worker-only node rejects calls that need the replicated state.
     pub fn client(&self, timeout: Duration) -> Client {
-        Client::over(self.io.clone(), vec![(self.address.clone(), self.channel())], timeout)
+        self.shared().client(timeout)
     }
 
     /// Starts an actor node of this name in this process. It listens on a free port beside this node, and stops with it.
@@ -228,24 +227,25 @@ impl Node {
 
     /// A channel to this node in this process, for generated clients.
     pub fn channel(&self) -> Channel {
-        let handler = self.handler.clone();
-        Channel::new(service_fn(move |mut request: http::Request<_>| {
-            // In-process callers have the full permissions of the cluster token.
-            request.extensions_mut().insert(Shown::Token);
-            handler(request).map(Ok)
-        }))
+        self.shared().channel()
     }
 
     /// Streams the current leader and each change; `None` while no leader is known. The stream ends when the node
     /// stops, and is empty on a worker-only node.
     pub fn leader_changes(&self) -> BoxStream<'static, Option<NodeId>> {
-        self.changes(|status| status.leader)
+        self.shared().leader_changes()
+    }
+
+    /// Streams the leader like [`Self::leader_changes`], with the term. So it also reports a leader that is elected again.
+    /// A slow reader gets only the latest change.
+    pub fn leadership_changes(&self) -> BoxStream<'static, Leadership> {
+        self.shared().leadership_changes()
     }
 
     /// Streams the current membership and each change. The stream ends when the node stops, and is empty on a
     /// worker-only node.
     pub fn membership_changes(&self) -> BoxStream<'static, Membership> {
-        self.changes(|status| Membership { voters: status.voters.clone(), learners: status.learners.clone() })
+        self.shared().membership_changes()
     }
 
     /// Streams the store's revision whenever entries were applied.
@@ -255,22 +255,7 @@ impl Node {
         let Life::Member { server, .. } = &self.life else { return Box::pin(stream::empty()) };
         let reader = server.reader.clone();
         let revision = move |_| std::future::ready(reader.view().ok().map(|(head, _)| head.revision));
-        self.changes(|status| status.applied).filter_map(revision).boxed()
-    }
-
-    fn changes<T: Clone + PartialEq + Send + Sync + 'static>(&self, of: fn(&Status) -> T) -> BoxStream<'static, T> {
-        let Life::Member { server, .. } = &self.life else { return Box::pin(stream::empty()) };
-        let raft = server.raft.clone();
-        Box::pin(stream::unfold(None, move |last: Option<T>| {
-            let raft = raft.clone();
-            async move {
-                let other = |status: &Status| Some(of(status)).filter(|now| last.as_ref() != Some(now));
-                match select(pin!(raft.wait(other)), pin!(raft.ended())).await {
-                    Either::Left((now, _)) => Some((now.clone(), Some(now))),
-                    Either::Right(_) => None,
-                }
-            }
-        }))
+        self.shared().changes(|status| status.applied).filter_map(revision).boxed()
     }
 
     /// Waits until a leader is known and this node is up to date. It has no timeout; the caller should add one.

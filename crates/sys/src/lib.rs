@@ -10,7 +10,6 @@
 pub mod access;
 mod clock;
 mod net;
-mod no_disk;
 pub mod process;
 pub mod terminal;
 pub mod text;
@@ -18,7 +17,7 @@ pub mod text;
 use std::sync::Arc;
 
 use cairn_model::error::{Context, Fault};
-use cairn_model::io::{Io, Rng};
+use cairn_model::io::{Io, NoDisk, Rng};
 
 pub use self::clock::{SystemClock, wall_ms};
 pub use self::net::failure::ConnectionFailure;
@@ -42,7 +41,7 @@ pub fn client_io(tls: Option<Tls>) -> Result<Io, Fault> {
     Ok(Io {
         clock: Arc::new(SystemClock),
         network: Arc::new(Sockets { tls }),
-        disk: Arc::new(no_disk::NoDisk),
+        disk: Arc::new(NoDisk),
         launcher: None,
         spawn: Arc::new(Tasks::current()),
         rng: Rng::from_seed(seed),

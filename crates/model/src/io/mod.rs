@@ -19,6 +19,7 @@ mod launcher;
 #[cfg(feature = "node")]
 mod memory;
 mod network;
+mod no_disk;
 mod overlay;
 #[doc(hidden)]
 pub mod paths;
@@ -59,6 +60,8 @@ pub use self::launcher::{lookup, port_variables, split_placeholder, substitute, 
 #[doc(hidden)]
 pub use self::memory::MemoryDisk;
 pub use self::network::{BoxError, Channel, ChannelError, Handler, Listener, Network, handler_of, routes_of};
+#[doc(hidden)]
+pub use self::no_disk::NoDisk;
 pub use self::overlay::{LocalGuest, Overlay, PublishedPort, Shortfall, Topology};
 #[doc(hidden)]
 pub use self::rng::scale;

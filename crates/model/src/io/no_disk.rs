@@ -2,7 +2,7 @@
 
 use std::io;
 
-use cairn_model::io::{Backend, Disk};
+use super::{Backend, Disk};
 
 /// The disk of a client, which has no data directory: every operation fails.
 pub struct NoDisk;
