@@ -22,6 +22,7 @@ use cairn_cli::{ClientCommand, Connection, generate, output, shim, tell};
 use cairn_sys::process::child;
 use clap::{CommandFactory, Parser, Subcommand};
 
+use self::node::variables::{self, Variables};
 use self::node::{credentials, start, stopped};
 
 /// Runs services, jobs, VMs, durable workflows and actors on one machine or many, with an etcd-compatible store
@@ -60,6 +61,9 @@ enum Command {
     /// Start a node: found a cluster, join one, or restart a member
     ///
     /// The data directory holds the identity of a member, so --bootstrap and --join are needed only at its first start.
+    ///
+    /// Each option has a variable, such as CAIRN_START_KEYS_QUOTA=4Gi. A flag takes true or false, and a repeatable option a list with commas.
+    #[command(mut_args(variables::document))]
     #[command(after_help = "Examples:\n  \
         cairn start --data-dir n1 --listen 127.0.0.1:7400 --bootstrap\n  \
         cairn start --data-dir n2 --listen 127.0.0.1:7401 --join 127.0.0.1:7400\n  \
@@ -109,12 +113,30 @@ enum Command {
     },
 }
 
+/// Parses this process's command line; that of `start` together with its variables.
+fn parse_arguments() -> Result<Parsed<Cli>, clap::Error> {
+    let given = Vec::from_iter(std::env::args_os());
+    let parsed: Parsed<Cli> = parse(&given)?;
+    if !matches!(parsed.cli.command, Command::Start(_)) {
+        return Ok(parsed);
+    }
+    let Variables { words, off, unknown } = Variables::read(std::env::vars_os(), &given)?;
+    for name in unknown {
+        tell!("warning: {name} is the variable of no option, and is ignored; see: cairn start --help");
+    }
+    let mut parsed = if words.is_empty() { parsed } else { parse([given, words].concat())? };
+    if let Command::Start(start) = &mut parsed.cli.command {
+        start.off = off;
+    }
+    Ok(parsed)
+}
+
 /// Runs the command line and returns the exit status.
 pub fn main() -> i32 {
     if let Some(status) = shim::run() {
         return status;
     }
-    let Parsed::<Cli> { cli, needs } = match parse(std::env::args_os()) {
+    let Parsed { cli, needs } = match parse_arguments() {
         Ok(parsed) => parsed,
         Err(error) => {
             // clap also returns help and version as errors, and picks the right stream for each.

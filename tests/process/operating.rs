@@ -162,3 +162,18 @@ fn a_bundle_has_each_member_and_no_secret() {
     }
     assert!(!all.contains("very-secret"));
 }
+
+#[test]
+fn variables_configure_a_node_and_do_not_reach_its_tasks() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("cairn.toml");
+    fs::write(&config, "name = 'configured'\nstandby = true").unwrap();
+    let mut command = node();
+    command.args(["start", "--listen", "127.0.0.1:0"]).env("CAIRN_START_CONFIG", config);
+    command.env("CAIRN_START_DATA_DIR", dir.path().join("n1")).env("CAIRN_START_LISTEN", "127.0.0.1:1");
+    command.env("CAIRN_START_BOOTSTRAP", "true").env("CAIRN_START_STANDBY", "false").env("CAIRN_START_NAME", "laptop");
+    let member = Running::spawn(command);
+    let inherited = text(&run(&["run", "--endpoints", &member.address, "--", "env"]).stdout);
+    assert!(inherited.contains("CAIRN_TASK_ID=") && !inherited.contains("CAIRN_START_"), "{inherited}");
+    assert!(text(&run(&["worker", "list", "--endpoints", &member.address]).stdout).contains("laptop"));
+}

@@ -1,4 +1,4 @@
-//! `cairn.toml`: the options of `cairn start` as a file. Options on the command line take precedence.
+//! `cairn.toml`: the options of `cairn start` as a file. Options on the command line, and their variables, take precedence.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -136,6 +136,19 @@ impl Config {
     /// Reads a file; without one, nothing is set.
     pub fn read(path: Option<&Path>) -> Result<Self, Fault> {
         path.map_or_else(|| Ok(Self::default()), |path| Self::parse(&path.display().to_string(), &access::read(path)?))
+    }
+
+    /// Turns off the flag with this option's name.
+    pub fn turn_off(&mut self, flag: &str) {
+        match flag {
+            "bootstrap" => self.bootstrap = None,
+            "insecure" => self.insecure = None,
+            "standby" => self.standby = None,
+            "lease-reads" => self.lease_reads = None,
+            "keep-tasks" => self.keep_tasks = None,
+            "backup-with-blobs" => self.backup_with_blobs = false,
+            _ => debug_assert_eq!(flag, "forget-options", "only that flag has no key"),
+        }
     }
 
     /// Parses the text of a file called `name`.

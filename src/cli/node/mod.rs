@@ -12,3 +12,4 @@ mod serve;
 pub(super) mod start;
 pub(super) mod stopped;
 mod traces;
+pub(super) mod variables;

@@ -145,7 +145,7 @@ impl Reset {
 /// Options of `cairn start`.
 #[derive(Args)]
 pub struct Start {
-    /// Read options from a TOML file; options on the command line take precedence
+    /// Read options from a TOML file; options on the command line, and their variables, take precedence
     #[arg(long)]
     config: Option<PathBuf>,
     /// Data directory, which also holds the identity of the node
@@ -314,6 +314,9 @@ pub struct Start {
     service_ports: Option<RangeInclusive<u16>>,
     #[command(flatten, next_help_heading = "Scheduled backups")]
     backups: Backups,
+    /// The flags that variables turn off.
+    #[arg(skip)]
+    pub off: Vec<String>,
 }
 
 impl Dev {
@@ -404,7 +407,7 @@ fn default_dir() -> Result<PathBuf, Fault> {
 
 impl Start {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        if self.join_token.is_some() && std::env::var_os("CAIRN_JOIN_TOKEN").is_none() {
+        if super::variables::is_among(&Vec::from_iter(std::env::args_os()), "join-token") {
             cairn_cli::tell!(
                 "warning: tasks can read --join-token, and use it until it expires; prefer CAIRN_JOIN_TOKEN"
             );
@@ -420,7 +423,8 @@ impl Start {
 
     /// Merges the command line with the configuration file.
     fn resolve(self) -> Result<(PathBuf, Role, Options), Fault> {
-        let config = Config::read(self.config.as_deref())?;
+        let mut config = Config::read(self.config.as_deref())?;
+        self.off.iter().for_each(|flag| config.turn_off(flag));
         let backups = self.backups.resolve(&config)?;
         let has_address = self.listen.is_some() || config.listen.is_some();
         let address = |text: Option<String>, key: &str| {

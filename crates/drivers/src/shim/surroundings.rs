@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use cairn_model::headers::TOKEN_VARIABLE;
+use cairn_model::rules::task::START_VARIABLES;
 use cairn_sys::process::notify::NOTIFY_SOCKET;
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
@@ -33,8 +34,10 @@ pub(super) fn enter(program: &mut Command, attempt: &Attempt, is_probe: bool) ->
     } else if launch.confinement.is_some() {
         confine_environment(program, launch, is_probe || attempt.driver.takes_variables());
     }
-    for name in NOT_INHERITED.iter().filter(|name| !is_set(name)) {
-        program.env_remove(name);
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        if (NOT_INHERITED.contains(&&*name) || name.starts_with(START_VARIABLES)) && !is_set(&name) {
+            program.env_remove(name);
+        }
     }
     let mut work = attempt.dir.join(WORK);
     if let Some(user) = launch.user()? {

@@ -125,6 +125,8 @@ pub fn name(task: &Task) -> &str {
 
 /// The feature of workers that take the tasks of namespaces other than `default`.
 pub const NAMESPACES: &str = "namespaces";
+/// The prefix of the variables that hold the options of `cairn start`. Tasks do not inherit them.
+pub const START_VARIABLES: &str = "CAIRN_START_";
 
 /// Checks a specification's bounds without looking at the state.
 ///
