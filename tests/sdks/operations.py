@@ -397,6 +397,21 @@ def a_call_to_a_missing_service_is_cancelled(stack):
     same((failure["code"], undone), (409, 1))
 
 
+@test
+def a_cancellation_ends_a_handler_that_throws_before_its_first_await(stack):
+    cairn, _, it = one_member(stack)
+    early = it.send("Box/a/run", ["set", "n", 1], ["crash", "early", 999])
+    until("it has failed", lambda: "services.ts" in cairn.does("workflow", "status", early))
+    cairn.cancel(early)
+    until("it has ended", lambda: cairn.json("workflow", "status", early)["state"] == "cancelled")
+    same(it.attach(early).status, 409)
+    # A compensation that throws is retried.
+    late = it.send("Box/a/run", ["try", ["sleep", 3_600_000]], ["crash", "late", 2], ["add", "n", 1])
+    until("it sleeps", lambda: "sleep" in cairn.json("workflow", "status", late)["waits_for"])
+    cairn.cancel(late)
+    same(it.attach(late).json[-1], 2)
+
+
 def slow(stack):
     port = free_port()
     return Program(stack, [sys.executable, HERE / "python/slow.py", port], port)

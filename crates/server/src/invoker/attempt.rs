@@ -468,6 +468,11 @@ impl Attempt<'_> {
             kind::ERROR => {
                 let error: wire::Error = message(frame)?;
                 reading.last.stack_trace = policy::abridged(&error.stack_trace);
+                // An SDK delivers a cancellation at an await, which this handler never reaches.
+                let has_commands = reading.has_progressed || !reading.held.is_empty();
+                if self.run.cancelled && !has_commands && self.shared().journal.has_never_waited() {
+                    return Ok(Some(End::Result(object::failure(object::CANCELLED, "canceled"))));
+                }
                 return Ok(Some(policy::on_error(self.run, &self.handler, reading.has_progressed, &error)));
             }
             kind::STEP_RESULT

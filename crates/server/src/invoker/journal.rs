@@ -50,6 +50,8 @@ pub(super) struct Journal {
     pub(super) command_acks: BTreeSet<u32>,
     /// The commands before this attempt's first, once they are sent.
     pub(super) replayed_commands: u32,
+    /// The handler has begun a step, a call or a wait, after which it may have something to compensate.
+    has_waited: bool,
 }
 
 /// The first frame of an attempt.
@@ -92,7 +94,13 @@ impl Journal {
             step_acks,
             command_acks,
             replayed_commands: 0,
+            has_waited: false,
         }
+    }
+
+    /// Whether the handler has got the whole journal, and has not awaited anything in it but its own state.
+    pub(super) fn has_never_waited(&self) -> bool {
+        self.sent >= self.replayed && !self.has_waited
     }
 
     /// Appends the frames of the next page of entries before position `until`.
@@ -132,6 +140,12 @@ impl Journal {
             |entry: &RunEntry| Operation::decode(entry.value.clone()).context(|| "read a command of a journal".into());
         let mut operation = decode(entry)?;
         self.note_open(&operation);
+        self.has_waited |= match &operation.kind {
+            Some(Kind::ReadState(_) | Kind::ListState(_) | Kind::SawState(_) | Kind::SawNames(_)) => false,
+            Some(Kind::WriteState(_) | Kind::ClearState(_)) => false,
+            Some(Kind::Call(call)) => !call.is_send,
+            _ => true,
+        };
         let index = self.commands;
         self.commands += 1;
         if self.sent >= self.replayed {

@@ -27,7 +27,7 @@ use crate::wording::frozen;
 /// The workflow that invokers serve, in place of the services of deployments.
 pub(crate) const DEPLOYED: &str = "*";
 /// The failure code of a cancelled call, as the SDKs expect it.
-pub(crate) const CANCELLED: u32 = 409;
+pub const CANCELLED: u32 = 409;
 
 /// The failure code of a call that has exceeded a limit: Content Too Large.
 pub const OVER_LIMIT: u32 = 413;
