@@ -552,3 +552,19 @@ fn a_child_cannot_take_the_id_of_a_run_while_that_is_kept() {
         assert_eq!(cluster.result::<bool>("parent", id), Ok(is_free), "{id}");
     }
 }
+
+#[test]
+fn a_replay_has_the_limits_of_its_run() {
+    async fn large(_: Run, (): ()) -> Result<String, Stop> {
+        Ok("x".repeat(2 << 20))
+    }
+    let replay = |has_large_limits| {
+        let mut entries = history::read(r#"[{"kind": "start", "value": null}]"#).unwrap();
+        let run = cairn::proto::v1::Run { fence: 1, protocol: 1, has_large_limits, ..Default::default() };
+        cairn_model::rules::workflow::add_origin(&run, &mut entries);
+        let exported = json!([history::to_json(&entries[0])]).to_string();
+        Host::replay(&history::read(&exported).unwrap(), large)
+    };
+    assert_eq!(replay(true), Ok(()));
+    assert!(replay(false).is_err());
+}

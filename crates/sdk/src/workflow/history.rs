@@ -64,6 +64,7 @@ fn origin_json(origin: &RunOrigin) -> Value {
         "started_at_ms": origin.started_at_ms,
         "pending": origin.pending.iter().map(pending).collect::<Vec<_>>(),
         "entries": origin.entries,
+        "small_limits": origin.has_small_limits,
     })
 }
 
@@ -123,6 +124,7 @@ fn read_origin(run: &Value) -> Result<RunOrigin, String> {
         started_at_ms: number(run, "started_at_ms"),
         pending: run["pending"].as_array().into_iter().flatten().map(pending).collect::<Result<_, String>>()?,
         entries: number(run, "entries"),
+        has_small_limits: run["small_limits"] == true,
     })
 }
 

@@ -191,7 +191,7 @@ impl Host {
     {
         let first = history.first().filter(|first| first.kind() == run_entry::Kind::Start);
         let origin = first.ok_or("a history begins with an entry of the kind \"start\"")?.origin.clone();
-        let v1::RunOrigin { name, key, generation, protocol, started_at_ms, mut pending, entries } =
+        let v1::RunOrigin { name, key, generation, protocol, started_at_ms, mut pending, entries, has_small_limits } =
             origin.unwrap_or_default();
         // The first part of a history says nothing about the calls at its end.
         pending.retain(|_| entries == history.len() as u64);
@@ -204,7 +204,7 @@ impl Host {
             protocol,
             started_at_ms,
             pending,
-            has_large_limits: true,
+            has_large_limits: !has_small_limits,
             ..v1::Run::default()
         };
         let mut turns = Turns::new(&run, untyped(handler), Shared::new(&run, Arc::new(NoTime), Place::Replay));

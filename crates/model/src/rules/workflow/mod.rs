@@ -144,6 +144,8 @@ pub fn add_origin(run: &Run, entries: &mut [RunEntry]) {
             .map(|it| PendingCall { attempts: 0, retry_at_ms: 0, task: 0, began_ms: 0, ..it })
             .collect(),
         entries: run.entries,
+        // A run's first host fixes its limits.
+        has_small_limits: run.fence > 0 && !run.has_large_limits,
     });
 }
 
