@@ -176,6 +176,60 @@ fn runs_count_against_the_namespace_of_their_host() {
 }
 
 #[test]
+fn waiting_runs_resume_only_as_far_as_the_free_space_reaches() {
+    // Format 8 resumes all of them for the same bytes.
+    for (format, resumed) in [(8, 5), (NEWEST, 2)] {
+        let mut it = Cluster::new(format, json!({"store_quota": {"stored_bytes": 100_000}}));
+        it.host(&team(), 1, "w").unwrap();
+        it.start("w", "large", 85_000).unwrap();
+        let ids = ["1", "2", "3", "4", "5"];
+        let result = || json!({"value": value(40_000)});
+        for id in ids {
+            it.start("w", id, 3).unwrap();
+            assert_eq!(it.record(id, "step", result()), RunState::Stuck);
+        }
+        let running_later = |it: &mut Cluster| {
+            for _ in 0..8 {
+                it.0.wait(std::time::Duration::from_secs(2));
+                it.host(&team(), 1, "w").unwrap();
+                it.root(json!({"turn_runs": {}})).unwrap();
+            }
+            assert_eq!(it.0.findings(), [""; 0]);
+            Vec::from_iter(ids.into_iter().filter(|id| it.run(id).state() == RunState::Running))
+        };
+        it.record("large", "end", json!({"value": value(3)}));
+        let running = running_later(&mut it);
+        assert_eq!(running.len(), resumed);
+        if format == NEWEST {
+            // One stores its bytes, and the other leaves them to a third.
+            assert_eq!(it.record(running[0], "step", result()), RunState::Running);
+            it.root(json!({"change_run": {"workflow": "w", "id": running[1], "cancel": {"force": true}}})).unwrap();
+            assert_eq!(running_later(&mut it).len(), 2);
+        }
+    }
+}
+
+#[test]
+fn a_blocked_task_names_the_permission_that_it_lacks() {
+    use base64::prelude::*;
+    use cairn_model::proto::v1;
+    use prost::Message as _;
+
+    let resources = Some(v1::Resources { cpu_milli: 100, ..Default::default() });
+    let spec = v1::TaskSpec { name: "b:report".into(), command: vec!["true".into()], resources, ..Default::default() };
+    let submit = v1::command::Kind::SubmitWith(v1::SubmitWith { spec: Some(spec), ..Default::default() });
+    let task = BASE64_STANDARD.encode(command::plain("", submit).encode_to_vec());
+    for format in [8, NEWEST] {
+        let mut it = Cluster::new(format, json!({}));
+        it.host(&team(), 1, "w").unwrap();
+        it.start("w", "1", 3).unwrap();
+        it.record("1", "task", json!(task));
+        let blocked = it.run("1").blocked;
+        assert_eq!(blocked.ends_with("the role a needs deploy in the namespace b"), format > 8, "{blocked}");
+    }
+}
+
+#[test]
 fn ended_runs_make_space_and_small_runs_pass_a_full_quota() {
     let mut it = Cluster::bounded(json!({"stored_bytes": 100_000}));
     it.host(&team(), 1, "w").unwrap();

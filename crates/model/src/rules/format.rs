@@ -92,6 +92,12 @@ pub const SUSPICION: u32 = 9;
 /// The first format with deploys, receipts, assignable roles and workers' warnings, and in which the audit log is
 /// bounded for each caller.
 pub const DEPLOYS: u32 = 9;
+/// The first format in which a service's version must start its actors before it is good.
+pub const ACTOR_TRIALS: u32 = 9;
+/// The first format in which a run that is resumed for free space reserves it.
+pub const RESERVED_SPACE: u32 = 9;
+/// The first format in which a blocked run of a workflow host names the permission that it lacks.
+pub const NAMED_PERMISSIONS: u32 = 9;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

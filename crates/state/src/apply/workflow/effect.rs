@@ -22,6 +22,7 @@ use cairn_model::proto::v1::{
 use cairn_model::rules::command::check_kind;
 use cairn_model::rules::format;
 use cairn_model::rules::kind::traits;
+use cairn_model::rules::namespace;
 use cairn_model::rules::workflow::{check_change_within, check_name, check_value, is_ended, path};
 use cairn_model::spans;
 use prost::Message;
@@ -99,6 +100,14 @@ pub(super) fn perform(apply: &mut Apply<'_>, run: &Run, record: &RunRecord, host
         }
         _ => Ok(Outcome::Nothing),
     };
+    if let Err(reject @ Reject::Auth(AuthReject::Denied)) = &done
+        && is_new
+        && apply.has(format::NAMED_PERMISSIONS)
+    {
+        let roles = apply.auth.rights(&host.user).map(|rights| rights.roles()).unwrap_or_default();
+        let needs = frozen::object::role_needs(roles.join(" or "), permission_for(apply, record)?);
+        return Ok(Outcome::Deferred(format!("{reject}{needs}")));
+    }
     Ok(done.unwrap_or_else(|reject| match kind {
         _ if is_new && is_temporary(apply, &reject) => Outcome::Deferred(reject.to_string()),
         // A service may be deployed after its caller.
@@ -110,6 +119,24 @@ pub(super) fn perform(apply: &mut Apply<'_>, run: &Run, record: &RunRecord, host
         }),
         _ => Outcome::Answer(entry(record, kind, &[], &reject.to_string())),
     }))
+}
+
+/// The permission that a record's effect needs, in words.
+fn permission_for(apply: &Apply<'_>, record: &RunRecord) -> Result<String, Fault> {
+    let command = match &record.kind {
+        Some(Said::Operation(operation)) => return object::permission_for(apply, operation, namespace::DEFAULT),
+        Some(Said::Task(command) | Said::Change(command)) => {
+            v1::Command::decode(command.clone()).unwrap_or_default().kind
+        }
+        _ => None,
+    };
+    Ok(match command {
+        Some(Command::SubmitTask(v1::SubmitTask { spec, .. }) | Command::SubmitWith(v1::SubmitWith { spec, .. })) => {
+            frozen::object::deploy_permission(namespace::of(&spec.unwrap_or_default().name))
+        }
+        Some(Command::ChangeRun(_)) | None => frozen::object::RUN_PERMISSION.into(),
+        Some(_) => frozen::object::KEY_PERMISSION.into(),
+    })
 }
 
 /// Notes the outcome of an effect in its run, which is taken.

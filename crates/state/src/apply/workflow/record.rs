@@ -88,6 +88,7 @@ pub(crate) fn record(
                 // The run's own change may have ended it, and then evicted it.
                 if let Some(mut run) = take(apply, &key)? {
                     run.recorded = record.number;
+                    space::on_record(apply, &mut run, record)?;
                     if !is_ended(&run) {
                         apply_record(apply, &mut run, record, &host, outcome)?;
                     }

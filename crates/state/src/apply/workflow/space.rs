@@ -1,17 +1,19 @@
 //! Runs that wait for their namespace's quota of stored bytes. They are stuck meanwhile, because a host that asked again
-//! would repeat a step each time.
+//! would repeat a step each time. For the same reason a resumed run reserves its bytes, so that no other resumes for them.
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::SMALL_RUN_BYTES;
 use cairn_model::proto::v1::run_record::Kind;
-use cairn_model::proto::v1::{Run, RunRecord};
+use cairn_model::proto::v1::{Run, RunRecord, RunState};
+use cairn_model::rules::format;
 use cairn_model::rules::workflow::growth;
 use cairn_model::rules::workflow::object::OWN_TIMER;
 
 use super::run::{began_ms, clear_timers, set_timer, since};
 use super::{quarantine, record};
 use crate::apply::Apply;
-use crate::rows::namespace::account::{self, Growth};
+use crate::apply::namespace::account::add;
+use crate::rows::namespace::account::{self, Delta, Growth};
 use crate::wording::frozen;
 
 /// The pause between two checks is a quarter of the wait so far, within these bounds.
@@ -29,12 +31,14 @@ pub(super) fn shortage(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> Resu
     if more == 0 || run.bytes + more <= SMALL_RUN_BYTES || record.number <= run.recorded {
         return Ok(None);
     }
-    Ok(check(apply, run, more)?.err().map(|reject| (more, reject)))
+    Ok(check(apply, run, more, 0)?.err().map(|reject| (more, reject)))
 }
 
-fn check(apply: &Apply<'_>, run: &Run, more: u64) -> Result<Result<(), Reject>, Fault> {
+/// Whether `more` bytes fit beside those that are `reserved` for other runs.
+fn check(apply: &Apply<'_>, run: &Run, more: u64, reserved: u64) -> Result<Result<(), Reject>, Fault> {
     // A compensation may use the reserve that lets a run get its last signal.
-    let growth = if run.cancelled && more <= SMALL_RUN_BYTES { Growth::Signal(more) } else { Growth::Journal(more) };
+    let growth =
+        if run.cancelled && more <= SMALL_RUN_BYTES { Growth::Signal(more) } else { Growth::Journal(more + reserved) };
     account::check(&apply.rows, &run.workflow, growth)
 }
 
@@ -48,15 +52,33 @@ pub(super) fn wait(apply: &mut Apply<'_>, run: &mut Run, bytes: u64, reject: &Re
 
 /// Resumes a waiting run if its bytes fit.
 pub(super) fn on_timer(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
-    match check(apply, run, run.lacking_bytes)? {
-        Ok(()) if !run.is_paused => quarantine::resume(apply, run),
-        _ => set_timer(
-            apply,
-            run,
-            OWN_TIMER,
-            (since(apply, run.waits_since_ms) / 4).clamp(RECHECK_MIN_MS, RECHECK_MAX_MS),
-        ),
+    let bytes = run.lacking_bytes;
+    let namespace = account::namespace_of(&apply.rows, &run.workflow)?;
+    let reserved = account::of_namespace(&apply.rows, &namespace)?.reserved_bytes;
+    if run.is_paused || check(apply, run, bytes, reserved)?.is_err() {
+        let pause_ms = (since(apply, run.waits_since_ms) / 4).clamp(RECHECK_MIN_MS, RECHECK_MAX_MS);
+        return set_timer(apply, run, OWN_TIMER, pause_ms);
     }
+    if apply.has(format::RESERVED_SPACE) {
+        run.reserved_bytes += bytes;
+        add(apply, &run.workflow, Delta::reserved(bytes))?;
+    }
+    quarantine::resume(apply, run)
+}
+
+/// Ends a run's reservation when it stores its next record.
+pub(super) fn on_record(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord) -> Result<(), Fault> {
+    if run.reserved_bytes > 0 && growth(record) > 0 { release(apply, run) } else { Ok(()) }
+}
+
+/// Ends the reservation of a run that will not use it soon.
+pub(super) fn on_changed(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    let goes_on = run.state() == RunState::Running && run.trouble.is_empty() && (run.host > 0 || run.is_queued);
+    if run.reserved_bytes > 0 && !goes_on { release(apply, run) } else { Ok(()) }
+}
+
+fn release(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    add(apply, &run.workflow, -Delta::reserved(std::mem::take(&mut run.reserved_bytes)))
 }
 
 /// Ends the wait, if there is one.

@@ -26,6 +26,7 @@ pub(crate) struct Delta {
     stored_bytes: i64,
     input_bytes: i64,
     ended_bytes: i64,
+    reserved_bytes: i64,
 }
 
 impl Delta {
@@ -42,12 +43,20 @@ impl Delta {
         Self { input_bytes: bytes.cast_signed(), ..Self::default() }
     }
 
+    pub(crate) fn reserved(bytes: u64) -> Self {
+        Self { reserved_bytes: bytes.cast_signed(), ..Self::default() }
+    }
+
     pub(crate) fn ended(self) -> Self {
         Self { ended_bytes: self.stored_bytes, ..Self::default() }
     }
 
     pub(crate) fn all_of(name: &Account) -> Self {
-        Self { runs: name.runs.cast_signed(), ..Self::bytes(name.stored_bytes) }
+        Self {
+            runs: name.runs.cast_signed(),
+            reserved_bytes: name.reserved_bytes.cast_signed(),
+            ..Self::bytes(name.stored_bytes)
+        }
     }
 
     /// A wrong sum only moves a bound, so it damages nothing. A repair corrects it.
@@ -56,6 +65,7 @@ impl Delta {
         account.stored_bytes = account.stored_bytes.saturating_add_signed(self.stored_bytes);
         account.input_bytes = account.input_bytes.saturating_add_signed(self.input_bytes);
         account.ended_bytes = account.ended_bytes.saturating_add_signed(self.ended_bytes);
+        account.reserved_bytes = account.reserved_bytes.saturating_add_signed(self.reserved_bytes);
     }
 }
 
@@ -68,6 +78,7 @@ impl std::ops::Neg for Delta {
             stored_bytes: -self.stored_bytes,
             input_bytes: -self.input_bytes,
             ended_bytes: -self.ended_bytes,
+            reserved_bytes: -self.reserved_bytes,
         }
     }
 }
@@ -91,7 +102,7 @@ pub(crate) fn namespace_of(rows: &impl Read, name: &str) -> Result<String, Fault
 
 /// An empty account is kept only to say to whom an existing name belongs.
 pub(crate) fn is_kept(rows: &impl Read, name: &str, account: &Account) -> Result<bool, Fault> {
-    Ok([account.runs, account.stored_bytes, account.input_bytes, account.ended_bytes] != [0; 4]
+    Ok([account.runs, account.stored_bytes, account.input_bytes, account.ended_bytes, account.reserved_bytes] != [0; 5]
         || !account.namespace.is_empty() && WORKFLOWS.contains(rows, name)?)
 }
 
@@ -149,6 +160,7 @@ pub(crate) fn recount(rows: &impl Read) -> Result<Vec<(AccountSlot, Account)>, F
     RUNS.all().each(rows, |run| {
         if !workflow::is_ended(&run) {
             count(&run.workflow, Delta::run(&run));
+            count(&run.workflow, Delta::reserved(run.reserved_bytes));
         } else if !run.charged_to.is_empty() {
             Delta::bytes(run.bytes).ended().add_to(namespaces.entry(run.charged_to).or_default());
         }

@@ -52,6 +52,7 @@ pub(crate) fn on_progress(
     let key = RunKey::of(run);
     let Some(mut run) = take(apply, &key)? else { return Ok(None) };
     run.recorded = record.number;
+    space::on_record(apply, &mut run, record)?;
     let deployment = rows::workflow::object::directory::deployment(&apply.rows, run.version)?.unwrap_or_default();
     let principal = Principal::Deployment { id: deployment.id.into(), role: &deployment.role };
     let user = if deployment.role.is_empty() { None } else { Some(principal.name()) };
@@ -189,7 +190,7 @@ pub(crate) fn fail_at_limit(apply: &mut Apply<'_>, run: &mut Run, why: &str) -> 
 }
 
 /// The permission that an operation needs, in words.
-fn permission_for(apply: &Apply<'_>, operation: &Operation, namespace: &str) -> Result<String, Fault> {
+pub(crate) fn permission_for(apply: &Apply<'_>, operation: &Operation, namespace: &str) -> Result<String, Fault> {
     let call = if let Some(Kind::Call(call)) = &operation.kind { call.invoke.as_ref() } else { None };
     Ok(match call.and_then(|it| it.target.as_ref()) {
         Some(it) if it.service != BUILT_IN => {

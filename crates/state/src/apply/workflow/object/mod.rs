@@ -36,7 +36,7 @@ pub(crate) mod store;
 
 use cairn_model::proto::v1::{CallOutcome, Invocation, ObjectCounters, Run, RunEntry, run_entry};
 
-pub(crate) use self::attempt::{fail_at_limit, move_to, on_progress, on_resumed, wake};
+pub(crate) use self::attempt::{fail_at_limit, move_to, on_progress, on_resumed, permission_for, wake};
 pub(crate) use self::directory::{change_deployment, check_hosted, notify_runs, put_hosted};
 pub(crate) use self::invoke::{as_main, cancel, invoke_from_outside, on_ended, on_removed, on_timer, started};
 pub(crate) use self::names::release as release_name;
