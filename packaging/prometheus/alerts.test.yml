@@ -162,6 +162,7 @@ tests:
       - { series: 'cairn_problem{job="runs_failed",instance="n1",kind="runs_failed",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="application_failed",instance="n1",kind="application_failed",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="actor_node_unreachable",instance="n1",kind="actor_node_unreachable",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="actors_stuck",instance="n1",kind="actors_stuck",name="x"}', values: 1x30 }
     alert_rule_test:
       - alertname: CairnNoLeader
         eval_time: 20m
@@ -353,6 +354,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: actor_node_unreachable, name: x }
             exp_annotations: { summary: "The actor node x does not answer." }
+      - alertname: CairnActorsStuck
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: actors_stuck, name: x }
+            exp_annotations: { summary: "Actors on the node x are stuck in their handlers." }
       - alertname: CairnJobStalled
         eval_time: 20m
         exp_alerts:

@@ -195,6 +195,11 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations: { summary: "The actor node {{ $labels.name }} does not answer." }
+      - alert: CairnActorsStuck
+        expr: max by (job, name) (cairn_problem{kind="actors_stuck"})
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "Actors on the node {{ $labels.name }} are stuck in their handlers." }
       # These need a history, or the scrape of each node.
       - alert: CairnMemberDown
         expr: up{job=~".*cairn.*"} == 0

@@ -12,6 +12,8 @@ use crate::load::deploys::{Deploys, POOL};
 
 /// Holds only in runs without faults.
 pub const GRACEFUL: &str = "a deploy fails no call and loses no message";
+/// Holds in every run.
+pub const TRIAL: &str = "a version that cannot start an actor fails its trial, or is reported as unproven";
 const ONCE_IN_ORDER: &str = "a message is handled at most once, and in order";
 
 /// What senders and handlers have noted, on all nodes.

@@ -268,3 +268,34 @@ fn a_release_with_a_firecracker_table_runs_tasks_with_the_cairn_in_its_path() {
     assert_eq!(text(&output.stdout), "hello\n", "{output:?}");
     chat.terminate();
 }
+
+#[test]
+fn a_version_whose_actors_cannot_start_is_rolled_back_even_without_a_health_check() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    root.does("auth role add actors");
+    root.does("auth role grant actors readwrite /cairn/actors/ --prefix");
+    let file = cluster.path("shop.toml");
+    let deploy = |argument: &str| {
+        let program = example("actor-service").get_program().to_owned();
+        let keys = "name = 'shop'\nrun = 'always'\nrole = 'actors'\nupdate.min_healthy = '1s'";
+        fs::write(&file, format!("{keys}\ncommand = [{program:?}, '{argument}']")).unwrap();
+        let output = root.runs(&format!("job run {file}"));
+        (output.status.success(), text(&output.stderr) + &text(&output.stdout))
+    };
+    let answers = |address: &str, version: &str| {
+        until(address, || text(&root.runs(&format!("actor ask {address} null")).stdout).contains(version));
+    };
+    let (is_good, said) = deploy("first");
+    assert!(is_good && said.contains("the kind cart has no actors"), "{said}");
+    answers("cart/1", "first");
+    for (broken, address) in [("cart", "cart/1"), ("leader", "leader@global")] {
+        let (is_good, said) = deploy(broken);
+        assert!(!is_good && said.contains("its actors do not start") && said.contains("no database"), "{said}");
+        until("the bad version has stopped", || root.json("actor nodes").as_array().unwrap().len() == 1);
+        answers(address, "first");
+        answers("cart/1", "first");
+    }
+    let (is_good, said) = deploy("second");
+    assert!(is_good && said.contains("has started leader@global, cart/1"), "{said}");
+}

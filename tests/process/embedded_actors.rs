@@ -292,3 +292,35 @@ async fn members_rejoin_their_group_when_a_restore_repeats_their_incarnation() {
     client.within(PATIENCE, rejoined).await.unwrap();
     assert_eq!(system.statistics().incarnation, incarnation);
 }
+
+/// Blocks its thread in a handler until its channel closes, and notes its stop.
+struct Blocker(Arc<AtomicBool>);
+
+impl Actor for Blocker {
+    type Message = std::sync::mpsc::Receiver<()>;
+    type Reply = ();
+
+    async fn handle(&mut self, gate: Self::Message, _: &mut Context<Self>) -> Result<(), ActorError> {
+        Ok(tokio::task::block_in_place(|| gate.recv())?)
+    }
+
+    async fn stopped(&mut self, _: &cairn::actor::Exit, _: &mut Context<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_handler_that_blocks_its_thread_does_not_hold_up_the_shutdown() {
+    let system = System::local("node").unwrap();
+    let has_stopped = Arc::new(AtomicBool::new(false));
+    let flag = has_stopped.clone();
+    let blocked = Child::with("blocked", || Blocker(Arc::default()), Options::local());
+    let tree = Supervisor::new("root", Strategy::OneForOne)
+        .child(Child::with("store", move || Blocker(flag.clone()), Options::local()))
+        .child(blocked.stop_timeout(Duration::from_millis(100)));
+    system.supervise(tree).await.unwrap();
+    let (_closed, gate) = std::sync::mpsc::channel();
+    system.local_actor::<Blocker>("blocked").unwrap().tell(gate).await.unwrap();
+    tokio::time::timeout(PATIENCE, system.shutdown()).await.unwrap();
+    assert!(has_stopped.load(Ordering::Relaxed));
+}

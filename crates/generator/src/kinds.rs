@@ -100,6 +100,7 @@ kinds! { |it|
     AllowPath (Work, 1) => work::allow_path(it),
     ChangeRoutes (Work, 1) => work::change_routes(it),
     SetSuspicions (Work, 1) => work::set_suspicions(it),
+    ReportTrial (Work, 1) => work::report_trial(it),
     PutOrder (Work, 1) => work::put_order(it),
     ChangeNetwork (Work, 1) => work::network(it),
     ChangeRun (Runs, 14) => runs::change(it),

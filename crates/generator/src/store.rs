@@ -144,7 +144,7 @@ pub(crate) fn access(it: &Source<'_, '_>) -> v1::ChangeAccess {
 pub(crate) fn actors(it: &Source<'_, '_>) -> v1::ChangeActors {
     use v1::change_actors::Change;
     let claim = || v1::ActorClaim {
-        kind: it.below(3) as i32,
+        kind: it.below(4) as i32,
         name: it.text(&["a", "a/1"]),
         actor: it.text(&["a", ""]),
         releases: it.one_in(3),
@@ -155,6 +155,7 @@ pub(crate) fn actors(it: &Source<'_, '_>) -> v1::ChangeActors {
             kinds: vec!["a".into()],
             ttl_s: 10,
             is_update: it.one_in(4),
+            task: it.row(Table::Tasks, |task: &v1::Task| task.instance.is_some()).id,
             ..default()
         }),
         3 => Change::Renew(default()),

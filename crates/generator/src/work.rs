@@ -419,3 +419,10 @@ pub(crate) fn network(it: &Source<'_, '_>) -> ChangeNetwork {
         }),
     }
 }
+
+pub(crate) fn report_trial(it: &Source<'_, '_>) -> ReportTrial {
+    let task = it.row(Table::Tasks, |task: &Task| task.instance.is_some());
+    let [proven, unproven, failures] = [(); 3].map(|()| it.some(2, || it.text(&["a/1", ""])));
+    let token = task.attempts.last().map_or(0, |attempt| attempt.token);
+    ReportTrial { task: task.id, token, result: Some(TrialResult { proven, unproven, failures }) }
+}

@@ -150,6 +150,9 @@ pub fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), bef
     if let Some(error) = job.rollout.as_ref().map(|rollout| &rollout.hook_error).filter(|error| !error.is_empty()) {
         return failure("does not get healthy", &format!("{error}; see: cairn job logs {name}"));
     }
+    if let Some(why) = job.rollout.as_ref().and_then(|rollout| rollout.trial_failure()) {
+        return failure("does not get healthy", &format!("its actors do not start: {why}"));
+    }
     if let Some(rollout) = job.rollout.as_ref().filter(|rollout| rollout.is_deployment_refused) {
         return failure("is no deployment", &rollout.deployment_error);
     }

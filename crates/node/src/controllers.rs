@@ -24,6 +24,7 @@ use cairn_state::{calendar, command, format, member, workflow};
 use futures_util::future::join_all;
 use prost::Message;
 
+use crate::trials::Trials;
 use crate::wait_confirmed;
 
 /// A scheduler round shorter than this is not followed by a pause.
@@ -63,6 +64,7 @@ pub(crate) async fn control(
     let mut last_stamp = server.io.clock.now();
     let mut jobs = Jobs::default();
     let mut registrar = Registrar::default();
+    let mut trials = Trials::default();
     // A pass over many services can take longer than Raft can wait.
     let thread = Pool::new(&*server.io.spawn, "controllers", 1, 1);
     let mut took = Duration::ZERO;
@@ -88,6 +90,7 @@ pub(crate) async fn control(
         };
         if server.raft.leader_time().is_none() {
             jobs.leads_since = None;
+            trials = Trials::default();
             (jobs.services.is_behind, jobs.services.is_overloaded) = (false, false);
             continue;
         }
@@ -107,6 +110,7 @@ pub(crate) async fn control(
         took = server.io.clock.now().since(began);
         is_urgent = carry_out(&server, decided?, oldest, voters_max).await?;
         registrar.ask(&server, &jobs.services.discoveries);
+        trials.start(&server, &jobs.services.trials);
     }
 }
 

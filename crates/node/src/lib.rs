@@ -39,6 +39,7 @@ mod shared;
 mod space;
 mod start;
 pub mod state_machine;
+mod trials;
 pub mod watchdog;
 mod worker_only;
 

@@ -19,12 +19,13 @@ use super::Load;
 use crate::cluster::{CLIENT_TIMEOUT, Cluster};
 use crate::host::timer::{sleep, timeout};
 use crate::host::world::{Down, Host};
-use crate::oracle::deploys::{GRACEFUL, Ledger};
+use crate::oracle::deploys::{GRACEFUL, Ledger, TRIAL};
 use crate::oracle::jobs::Patience;
 use crate::oracle::recovery::RECOVERY_MAX;
 use crate::run::{GoesOn, Run, Verdict};
 
-const DEFECTS: [Defect; 4] = [Defect::Unready, Defect::FactoryFails, Defect::FactoryHangs, Defect::HookPanics];
+const DEFECTS: [Defect; 5] =
+    [Defect::Unready, Defect::FactoryFails, Defect::FactoryHangs, Defect::HookPanics, Defect::SingletonFails];
 /// A run without faults lasts for at least this many replacements.
 const STEPS_MIN: usize = 6;
 const SHELVES: usize = 48;
@@ -49,6 +50,23 @@ struct Node {
 }
 
 impl Node {
+    /// Tries the node's actors, as the leader does in a service's update, and compares the result with its defect.
+    async fn try_out(&self, defect: Defect, ledger: &Ledger) {
+        let system = self.system.clone();
+        let outcome = self.handle.spawn(async move { system.trial().await }).await.expect("the node is up");
+        let wrong = |promise| ledger.fault(promise, format!("the trial of a version with {defect:?}: {outcome:?}"));
+        let Ok(result) = &outcome else { return wrong(GRACEFUL) };
+        let names = |list: &[String], word: &str| list.iter().any(|it| it.contains(word));
+        let subject = if matches!(defect, Defect::None | Defect::SingletonFails) { LEADER } else { "cart" };
+        if defect != Defect::None && result.failures.is_empty() && !names(&result.unproven, subject) {
+            wrong(TRIAL);
+        }
+        let is_refused = defect == Defect::None && !(result.failures.is_empty() && names(&result.proven, LEADER));
+        if is_refused || result.unproven.iter().any(|why| !why.ends_with("has no actors")) {
+            wrong(GRACEFUL);
+        }
+    }
+
     async fn shut_down(self, ledger: &Ledger) {
         ledger.set_stopping(true);
         drop(self.handle.spawn(async move { self.system.shutdown().await }).await);
@@ -138,8 +156,12 @@ impl Deploys {
             let oldest = || self.nodes.lock().unwrap().remove(1);
             match rng.range(0, 5) {
                 0 | 1 => {
-                    let bad = boot(*rng.pick(&DEFECTS)).await?;
-                    // A defect may show only after the predecessor has gone.
+                    let defect = *rng.pick(&DEFECTS);
+                    let bad = boot(defect).await?;
+                    if defect != Defect::Unready && rng.chance(700) {
+                        bad.try_out(defect, &self.ledger).await;
+                    }
+                    // Outside a service, a defect may show only after the predecessor has gone.
                     let is_unnoticed = count > 1 && rng.chance(500);
                     if is_unnoticed {
                         oldest().shut_down(&self.ledger).await;
@@ -168,8 +190,12 @@ impl Deploys {
                     add(boot(Defect::None).await?);
                 }
                 _ => {
-                    add(boot(Defect::None).await?);
+                    let good = boot(Defect::None).await?;
+                    add(good.clone());
                     sleep(overlap).await;
+                    if rng.chance(700) {
+                        good.try_out(Defect::None, &self.ledger).await;
+                    }
                     oldest().shut_down(&self.ledger).await;
                 }
             }

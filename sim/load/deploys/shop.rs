@@ -20,7 +20,7 @@ pub const LEADER: &str = "seller@global";
 pub const SHELF: &str = "shelf";
 pub const CARTS: u64 = 6;
 
-/// What is wrong with a version's carts.
+/// What is wrong with a version's carts, or with its singleton.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Defect {
     None,
@@ -29,6 +29,7 @@ pub enum Defect {
     FactoryFails,
     FactoryHangs,
     HookPanics,
+    SingletonFails,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -115,6 +116,7 @@ impl Actor for Part {
         let system = context.system();
         self.act();
         match self.role {
+            Role::Leader if self.defect == Defect::SingletonFails => return Err(ActorError::new("no database")),
             Role::Leader | Role::Helper => drop(context.every(Duration::from_millis(400), || Message::Tick)),
             Role::Worker => system.group(POOL)?.join(&context.me()).await?,
             Role::Cart if self.defect == Defect::HookPanics => std::panic::resume_unwind(Box::new("a bad version")),
@@ -183,11 +185,14 @@ pub fn application(ledger: &Arc<Ledger>, defect: Defect, idle: Duration) -> Appl
         }
         let part = |role| {
             let ledger = ledger.clone();
-            move || Part::new(&ledger, role, (role == Role::Leader).then(|| LEADER.into()))
+            let defect = if defect == Defect::SingletonFails { defect } else { Defect::None };
+            move || Part { defect, ..Part::new(&ledger, role, (role == Role::Leader).then(|| LEADER.into())) }
         };
+        // Only faults make a worker reach these limits.
+        let bounded = Options::new().handler_timeout(Duration::from_secs(9)).tell_timeout(Duration::from_secs(8));
         let tree = Supervisor::new(NAME, Strategy::OneForOne)
             .child(Child::new("audit", part(Role::Audit)))
-            .child(Child::with("worker", part(Role::Worker), Options::new().mailbox(4)))
+            .child(Child::with("worker", part(Role::Worker), bounded.mailbox(4)))
             .child(Child::singleton_with("seller", part(Role::Leader), Options::new().mailbox(512)));
         std::future::ready(Ok(tree))
     })

@@ -15,7 +15,7 @@ async fn shop(system: System, log: Log, has_database: bool) -> Result<(), Error>
     system.start_application("shop").await.map(drop)
 }
 
-fn version(
+pub(super) fn version(
     log: &Log,
     has_database: bool,
 ) -> impl Fn(System) -> futures_util::future::BoxFuture<'static, Result<(), Error>> + use<> {
@@ -50,22 +50,6 @@ fn a_bad_deploy_is_rolled_back_and_after_a_good_one_the_actors_spread_out() {
         log.take();
         sim.sleep(seconds(120)).await;
         assert!(log.take().len() <= 24, "actors keep moving towards a node that declines them");
-    });
-}
-
-#[test]
-fn a_version_that_cannot_activate_a_kind_is_rolled_back_without_any_traffic() {
-    simulate(0..3, |sim| async move {
-        let mut nodes = [sim.node("a", version(&Log::default(), true)).await];
-        for number in 0..4 {
-            ask(&nodes[0], &format!("cart/{number}"), Do::Add(1)).await.unwrap();
-        }
-        sim.sleep(seconds(1)).await;
-        let bad = |system: System| async move {
-            system.register_kind("cart", |_| async { Err::<Probe, _>(ActorError::new("no database")) }).await
-        };
-        assert!(sim.deploy(&mut nodes, bad).await.unwrap_err().contains("no database"));
-        assert_eq!(activations(&nodes).await, [4]);
     });
 }
 
@@ -294,30 +278,6 @@ fn a_ready_node_gets_a_singleton_before_an_unready_one() {
         sim.sleep(seconds(2)).await;
         assert_eq!(log.take(), ["stop leader@ready: shut down", "start leader@sick"]);
     });
-}
-
-#[test]
-fn with_the_defaults_neither_a_hanging_nor_a_slow_factory_fails_a_call() {
-    let taking = |span: u64| {
-        move |system: System| async move {
-            let probe = move || Probe { on_start: vec![Do::Sleep(span)], ..Log::default().probe() };
-            system.register_kind("cart", move |_| std::future::ready(Ok(probe()))).await
-        }
-    };
-    for (old, new, is_used) in [(10, 600_000, false), (8_000, 8_000, true), (10, 4_000, true)] {
-        simulate(0..2, move |sim| async move {
-            let caller = empty(&sim, "caller").await;
-            let _old = sim.node("old", taking(old)).await;
-            ask(&caller, "cart/first", Do::Add(1)).await.unwrap();
-            let new = [sim.node("new", taking(new)).await];
-            for number in 0..6 {
-                assert_eq!(ask(&caller, &format!("cart/{number}"), Do::Add(1)).await, Ok(1));
-                sim.sleep(seconds(2)).await;
-            }
-            assert_eq!(activations(&new).await != [0], is_used);
-            assert_eq!(new[0].run(|system| async move { system.readiness().troubles.is_empty() }).await, is_used);
-        });
-    }
 }
 
 #[test]

@@ -8,8 +8,10 @@ mod frames;
 mod local;
 mod permissions;
 mod remote;
+mod stuck;
 mod successors;
 mod supervision;
+mod trials;
 mod tuples;
 mod virtuals;
 
@@ -70,6 +72,7 @@ enum Do {
     Unlink(String),
     Trap,
     Timers,
+    Save,
     All(Vec<Do>),
     Tell(String, Box<Do>),
     Post(ActorRef<Probe>, Box<Do>),
@@ -121,6 +124,7 @@ impl Actor for Probe {
             Do::Fail => return Err(ActorError::new("on purpose")),
             Do::Panic => std::panic::resume_unwind(Box::new("on purpose")),
             Do::Refuse => return Err(ActorError::refuse("not now")),
+            Do::Save => context.save(&self.sum).await?,
             Do::Stop => context.stop(),
             Do::AskSelf(address) => self.log.add(system.actor::<Self>(&address)?.ask(Do::Add(0)).await.unwrap_err()),
             Do::Monitor(address) => drop(context.monitor(&system.actor::<Self>(&address)?).await?),

@@ -181,6 +181,8 @@ fn actor_json(node: &str, actor: &ActorStatus) -> Value {
         "capacity": actor.capacity,
         "handled": actor.handled,
         "busy_ms": actor.busy_ms,
+        "awaited_mailbox": or_null(&actor.awaited_mailbox),
+        "awaited_reply": or_null(&actor.awaited_reply),
         "restarts": actor.restarts,
         "last_exit": or_null(&actor.last_exit),
         "global_names": actor.global_names,
@@ -195,7 +197,7 @@ fn actor_row(label: String, node: &str, actor: &ActorStatus) -> Vec<String> {
     let kind = actor.r#type.split('<').next().and_then(|path| path.rsplit("::").next()).unwrap_or_default();
     let mut notes: Vec<String> = actor.awaited_names.iter().map(|name| format!("standby for {name}@global")).collect();
     notes.extend((!actor.is_running && notes.is_empty()).then(|| "not running".into()));
-    notes.extend((actor.busy_ms >= 1_000).then(|| format!("busy for {} s", actor.busy_ms / 1_000)));
+    notes.extend((actor.busy_ms >= 1_000).then(|| cairn_model::rules::actor::busy_text(actor)));
     notes.extend(actor.global_names.iter().map(|name| format!("{name}@global")));
     notes.extend(actor.groups.iter().map(|group| format!("in {group}")));
     notes.extend((!actor.last_exit.is_empty()).then(|| format!("last exit: {}", actor.last_exit)));
@@ -293,6 +295,7 @@ fn node_json(node: &NodeReport) -> Value {
         "actors": node.actors,
         "activations": node.activations,
         "dead_letters": node.dead_letters,
+        "stuck_actors": node.stuck_actors,
         "connections": node.connections,
         "memory_bytes": node.memory_bytes,
         "cpu_ms": node.cpu_ms,

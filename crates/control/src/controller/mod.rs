@@ -29,7 +29,7 @@ use cairn_state::{calendar, command, format, kv, lease, member, session, tuple, 
 pub use self::history::{Historian, own_history};
 pub use self::renewals::Renewals;
 pub use self::schedules::Schedules;
-pub use self::services::{Discovery, Services, plan};
+pub use self::services::{Discovery, Services, Trial, plan};
 pub(crate) use self::workers::Workers;
 use crate::scheduler::Scheduler;
 

@@ -31,6 +31,8 @@ pub const ACTORS_PAGE: usize = 2_000;
 
 /// Fields of a tuple or a pattern.
 pub const TUPLE_FIELDS_MAX: usize = 32;
+/// Actor nodes of one instance of a service that the leader tries in an update.
+pub const INSTANCE_ACTOR_NODES_MAX: usize = 8;
 /// Bytes of a tuple's fields.
 pub const TUPLE_BYTES_MAX: usize = 64 * 1024;
 /// Tuples in one space. A take scans at most these.

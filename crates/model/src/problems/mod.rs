@@ -86,6 +86,7 @@ named! {
         RunsFailed = "runs_failed",
         ApplicationFailed = "application_failed",
         ActorNodeUnreachable = "actor_node_unreachable",
+        ActorsStuck = "actors_stuck",
     }
 }
 

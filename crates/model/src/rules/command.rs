@@ -72,6 +72,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         | command::Kind::SetCalendar(_)
         | command::Kind::StartJobRun(_)
         | command::Kind::ScheduleBackup(_)
+        | command::Kind::ReportTrial(_)
         | command::Kind::PutOrder(_)
         | command::Kind::ChangeInstances(_)
         | command::Kind::ExpireTuples(_)

@@ -206,6 +206,7 @@ use self::Visibility::Visible;
         Kind::ChangeDeploy(_)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::AllowPath(_)       => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::SetSuspicions(_)   => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Visible, 9),
+        Kind::ReportTrial(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
         Kind::PutOrder(_)        => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);

@@ -32,7 +32,7 @@ use futures_util::{StreamExt as _, stream};
 use tonic::{Code, Request, Response, Status};
 
 /// How long a node may take to report.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const REPORTS_AT_ONCE: usize = 128;
 /// For how long after a failed connection a node gets no new activations from this member.
 const AVOIDED: Duration = Duration::from_secs(30);
@@ -41,7 +41,7 @@ const AVOIDED: Duration = Duration::from_secs(30);
 type Target = (NodeEntry, ActorTicket);
 
 #[derive(Clone)]
-pub(super) struct ActorsService {
+pub(crate) struct ActorsService {
     server: Arc<Server>,
     /// By node, with the incarnation that each is for.
     channels: Arc<Mutex<BTreeMap<String, (u64, Channel)>>>,
@@ -61,7 +61,7 @@ fn before_effect(status: Status) -> Status {
 }
 
 impl ActorsService {
-    pub(super) fn new(server: Arc<Server>) -> Self {
+    pub(crate) fn new(server: Arc<Server>) -> Self {
         Self { server, channels: Arc::default(), under_way: Arc::default(), failures: Arc::default() }
     }
 
@@ -101,7 +101,7 @@ impl ActorsService {
         found.await.map_err(before_effect)
     }
 
-    async fn control(
+    pub(crate) async fn control(
         &self,
         (node, ticket): Target,
         verb: Verb,
@@ -275,13 +275,15 @@ impl ActorsService {
 
     /// The reports of all nodes that this member's own state lists.
     pub(super) async fn all_reports(&self) -> Result<Vec<NodeReport>, Status> {
-        let targets = {
-            let (head, rows) = self.server.reader.view().map_err(internal)?;
-            let nodes = actor::nodes(&Store::of(&head, &rows));
-            let nodes = nodes.map_err(|_| Status::unavailable("the directory of actors cannot be read; ask again"))?;
-            nodes.iter().map(|node| (node.clone(), actor::member_ticket(&head, node))).collect()
-        };
-        Ok(self.ask_nodes(targets, self.server.io.clock.now() + REPORT_TIMEOUT).await)
+        Ok(self.ask_nodes(self.known_targets()?, self.server.io.clock.now() + REPORT_TIMEOUT).await)
+    }
+
+    /// The nodes that this member's own state lists.
+    pub(crate) fn known_targets(&self) -> Result<Vec<Target>, Status> {
+        let (head, rows) = self.server.reader.view().map_err(internal)?;
+        let nodes = actor::nodes(&Store::of(&head, &rows));
+        let nodes = nodes.map_err(|_| Status::unavailable("the directory of actors cannot be read; ask again"))?;
+        Ok(nodes.iter().map(|node| (node.clone(), actor::member_ticket(&head, node))).collect())
     }
 
     async fn ask_nodes(&self, targets: Vec<Target>, deadline: Monotonic) -> Vec<NodeReport> {

@@ -26,7 +26,7 @@
 //! | `survey` | the list of problems, for those and for `metrics` |
 //! | `etcd` | etcd's clients |
 
-mod actors;
+pub(crate) mod actors;
 mod admission;
 mod answer;
 mod assignments;

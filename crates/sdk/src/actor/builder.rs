@@ -26,6 +26,8 @@ pub struct SystemBuilder {
     pub(super) max_connections: usize,
     pub(super) heartbeat: Duration,
     pub(super) timeout: Duration,
+    /// The task in which the node runs; 0: none.
+    pub(super) task: u64,
     pub(crate) stop: Option<BoxFuture<'static, ()>>,
     /// Where warnings go while the program has no `tracing` subscriber.
     pub(crate) print: Option<fn(&str)>,
@@ -40,6 +42,7 @@ impl SystemBuilder {
             max_connections: ACTOR_NODES_MAX,
             heartbeat: Duration::from_secs(1),
             timeout: Duration::from_secs(10),
+            task: 0,
             stop: None,
             print: None,
         }

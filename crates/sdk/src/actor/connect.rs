@@ -58,6 +58,7 @@ impl SystemBuilder {
             }
             Some(_) => {}
         }
+        self.task = std::env::var("CAIRN_TASK_ID").ok().and_then(|id| id.parse().ok()).unwrap_or(0);
         let started = self.of_program().start(io, client.clone()).await;
         started.map_err(|error| Error::new(error.kind(), with_advice(&error, &client)))
     }

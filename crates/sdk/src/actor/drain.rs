@@ -13,13 +13,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cairn_model::io::TaskHandle;
 use tokio::sync::oneshot;
 
 use super::application::Scope;
-use super::cell::AnyCell;
+use super::cell::{AnyCell, Control};
 use super::cluster::{activation, group};
 use super::life::STOP_TIMEOUT;
 use super::remote::fence;
+use super::supervisor::is_supervisor;
 use super::system::Core;
 
 /// Ends the settling of actors that keep getting new messages.
@@ -29,6 +31,7 @@ const STALL: Duration = Duration::from_secs(1);
 /// How long new messages from other nodes may prolong a stop.
 const BRIEF: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(5);
+const REAP_PERIOD: Duration = Duration::from_millis(250);
 
 /// What stops.
 #[derive(Clone, Copy)]
@@ -44,6 +47,12 @@ impl Part<'_> {
             Self::Application(name) => scope.is_some_and(|scope| scope.application == name),
         }
     }
+
+    /// Whether an actor ends with it. One without a supervisor may outlast its application.
+    fn ends(self, control: &Control) -> bool {
+        (control.core.is_stopping() || control.is_virtual() || control.place().is_some())
+            && self.has(control.scope().as_deref())
+    }
 }
 
 pub(super) async fn begin(core: &Arc<Core>, part: Part<'_>) {
@@ -58,9 +67,7 @@ pub(super) async fn begin(core: &Arc<Core>, part: Part<'_>) {
         settle(core, part, BRIEF).await;
         for cell in core.cells() {
             let control = cell.control();
-            // An actor without a supervisor may outlast its application.
-            let ends = core.is_stopping() || control.is_virtual() || control.place().is_some();
-            if ends && part.has(control.scope().as_deref()) {
+            if part.ends(control) {
                 control.refuse_movable();
                 control.give_back();
             }
@@ -80,6 +87,34 @@ pub(super) async fn finish(core: &Arc<Core>, part: Part<'_>) {
     }
     core.cluster.iter().for_each(|cluster| cluster.kinds.remove(part));
     activation::hand_over(core, part, false).await;
+}
+
+/// Kills the actors of an application, or of the node, that stay in one handler for their whole stop timeout, until the
+/// result is dropped. If each waited for its turn, their timeouts would add up to more than the process has.
+pub(super) fn reap_stuck(core: &Arc<Core>, application: Option<String>) -> TaskHandle {
+    let shared = core.clone();
+    let reap = async move {
+        let clock = &shared.io.clock;
+        let part = application.as_deref().map_or(Part::Node, Part::Application);
+        let began = clock.now();
+        clock.sleep(STOP_TIMEOUT).await;
+        loop {
+            for cell in shared.cells() {
+                let control = cell.control();
+                let Some(since) = cell.busy_since().filter(|_| !cell.is_in_hook()) else { continue };
+                // An actor that waits for a stuck one goes on when that has ended, and can then stop in order.
+                let grace = if shared.stuck.awaited_by(control).is_some() { STALL } else { Duration::ZERO };
+                let timeout = control.stop_timeout().max(STOP_TIMEOUT);
+                let is_overdue = clock.now() >= since.max(began) + timeout + grace;
+                if is_overdue && control.is_running() && part.ends(control) && !is_supervisor(&*cell) {
+                    shared.warn(&format!("{} did not stop within {timeout:?}, and is killed", control.address()));
+                    cell.retire();
+                }
+            }
+            clock.sleep(REAP_PERIOD).await;
+        }
+    };
+    core.io.spawn.spawn("stuck actors", Box::pin(reap))
 }
 
 async fn settle(core: &Arc<Core>, part: Part<'_>, timeout: Duration) {
@@ -117,7 +152,7 @@ async fn finish_queued(core: &Core, cells: Vec<Arc<dyn AnyCell>>) -> bool {
             if std::mem::replace(&mut due.start, work.start) != work.start {
                 progressed = clock.now();
             }
-            !work.is_empty() && due.start < due.end && cell.control().is_running()
+            !work.is_empty() && due.start < due.end && cell.control().is_running() && !cell.is_killed()
         });
         if busy.is_empty() {
             return true;

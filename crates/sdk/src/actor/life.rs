@@ -8,12 +8,14 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use cairn_model::limits::MAILBOX_MESSAGES;
+use cairn_model::time::Monotonic;
 use futures_util::FutureExt as _;
 use tokio::sync::oneshot;
 
 use super::cell::{AnyCell, Cell, Control};
 use super::context::{Accepted, Owned};
 use super::mailbox::{Envelope, Manner, Origin, Popped};
+use super::stuck::HandlerTimer;
 use super::supervisor::standby::Standby;
 use super::system::Core;
 use super::{Actor, ActorError, Context, Error, ErrorKind, Exit, Next};
@@ -29,25 +31,46 @@ pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a stop may take by default.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The actor that a thread polls.
+#[derive(Clone, Copy)]
+struct Current {
+    id: usize,
+    tell_timeout: Option<Duration>,
+}
+
 thread_local! {
-    /// The address in memory of the [`Control`] whose actor this thread polls; 0 outside actors.
-    static CURRENT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    static CURRENT: std::cell::Cell<Option<Current>> = const { std::cell::Cell::new(None) };
+}
+
+/// Identifies an actor among those that exist: the address of its [`Control`] in memory.
+pub(super) fn id_of(control: &Control) -> usize {
+    std::ptr::from_ref(control).addr()
+}
+
+/// The [id](id_of) of the calling actor.
+pub(super) fn current_id() -> Option<usize> {
+    Some(CURRENT.get()?.id)
 }
 
 /// Whether the caller is this actor itself.
 pub(super) fn is_current(control: &Control) -> bool {
-    CURRENT.get() == std::ptr::from_ref(control).addr()
+    current_id() == Some(id_of(control))
 }
 
 pub(super) fn is_in_actor() -> bool {
-    CURRENT.get() != 0
+    CURRENT.get().is_some()
+}
+
+/// Until when a tell that the calling actor begins now may wait for room.
+pub(super) fn tell_deadline(core: &Core) -> Option<Monotonic> {
+    CURRENT.get()?.tell_timeout.map(|timeout| core.io.clock.now() + timeout)
 }
 
 /// Runs the factory of a virtual actor. Its calls count as those of an actor, because others wait for it.
 pub(super) async fn as_actor<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     poll_fn(|task| {
-        let outer = CURRENT.replace(usize::MAX);
+        let outer = CURRENT.replace(Some(Current { id: 0, tell_timeout: None }));
         let polled = work.as_mut().poll(task);
         CURRENT.set(outer);
         polled
@@ -74,12 +97,14 @@ pub(super) enum Beginning<A> {
 
 pub(super) fn begin<A: Actor>(cell: Arc<Cell<A>>, actor: Beginning<A>, owned: Option<Box<Owned<A>>>) {
     cell.mailbox.begin();
+    cell.mailbox.set_in_hook(true);
     cell.control.set_running();
     let mut context = Context { cell: cell.clone(), current: None, owned };
     let life = async move {
         let exit = {
             let (cell, mut known) = (context.cell.clone(), None::<Waker>);
             let mut living = pin!(Some(live(actor, &mut context)));
+            let mut timer = HandlerTimer::default();
             let exit = poll_fn(|task| {
                 if !known.as_ref().is_some_and(|known| known.will_wake(task.waker())) {
                     known = Some(task.waker().clone());
@@ -91,12 +116,17 @@ pub(super) fn begin<A: Actor>(cell: Arc<Cell<A>>, actor: Beginning<A>, owned: Op
                 if cell.mailbox.is_fenced(&*cell.control.core.io.clock) {
                     return Poll::Ready(Exit::NodeLost);
                 }
-                let outer = CURRENT.replace(std::ptr::from_ref(&cell.control).addr());
+                let tell_timeout = cell.control.timeouts.as_ref().and_then(|timeouts| timeouts.tell);
+                let outer = CURRENT.replace(Some(Current { id: id_of(&cell.control), tell_timeout }));
                 let living = living.as_mut().as_pin_mut().expect("it is dropped below");
                 let polled = catch_unwind(AssertUnwindSafe(|| living.poll(task)));
                 CURRENT.set(outer);
                 cell.mailbox.note_wait(&*cell.control.core.io.clock);
-                polled.unwrap_or_else(|panic| Poll::Ready(Exit::failed(ActorError::of_panic(&*panic))))
+                match polled {
+                    Ok(Poll::Pending) => timer.poll(&*cell, task),
+                    Ok(exit) => exit,
+                    Err(panic) => Poll::Ready(Exit::failed(ActorError::of_panic(&*panic))),
+                }
             })
             .await;
             let _ = catch_unwind(AssertUnwindSafe(|| living.set(None)));
@@ -158,6 +188,7 @@ async fn live<A: Actor>(beginning: Beginning<A>, context: &mut Context<A>) -> Ex
     if let Some(started) = context.owned.as_mut().and_then(|owned| owned.started.take()) {
         let _ = started.send(Ok(()));
     }
+    context.cell.mailbox.set_in_hook(false);
     loop {
         let is_busy = match Box::pin(burst(&mut *actor, context)).await {
             Turn::Exit(exit) => return Box::pin(stop(actor, exit, context)).await,
@@ -180,6 +211,7 @@ async fn live<A: Actor>(beginning: Beginning<A>, context: &mut Context<A>) -> Ex
 async fn stop<A: Actor>(mut actor: Box<A>, exit: Exit, context: &mut Context<A>) -> Exit {
     let lease = context.cell.mailbox.lease();
     context.cell.mailbox.set_busy(false);
+    context.cell.mailbox.set_in_hook(true);
     let is_fenced = match lease {
         Some(lease) => !lease.wait(&*context.cell.control.core.io.clock).await,
         None => false,

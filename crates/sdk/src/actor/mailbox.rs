@@ -91,6 +91,7 @@ pub(super) struct Mailbox<A: Actor> {
     /// on another thread, and both would contend for the queue.
     freed: AtomicU32,
     is_killed: AtomicBool,
+    is_in_hook: AtomicBool,
     /// Counts the starts. It changes only under the lock.
     life: AtomicU64,
     /// When the current handler or hook first waited, in nanoseconds.
@@ -138,6 +139,7 @@ impl<A: Actor> Mailbox<A> {
             capacity: capacity as u32,
             freed: 0.into(),
             is_killed: false.into(),
+            is_in_hook: false.into(),
             life: 0.into(),
             busy_since: IDLE.into(),
             queue,
@@ -240,6 +242,15 @@ impl<A: Actor> Mailbox<A> {
 
     pub(super) fn set_busy(&self, is_busy: bool) {
         self.busy_since.store(if is_busy { HAS_NOT_WAITED } else { IDLE }, Ordering::Relaxed);
+    }
+
+    /// Notes whether the actor is starting or stopping, which has other time limits than its handlers.
+    pub(super) fn set_in_hook(&self, is_in_hook: bool) {
+        self.is_in_hook.store(is_in_hook, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_in_hook(&self) -> bool {
+        self.is_in_hook.load(Ordering::Relaxed)
     }
 
     pub(super) fn lease(&self) -> Option<Arc<Lease>> {

@@ -61,6 +61,7 @@ pub mod remote;
 mod reply;
 mod report;
 mod shutdown;
+mod stuck;
 mod supervisor;
 mod system;
 mod tie;

@@ -33,6 +33,14 @@ pub struct Options<A: Actor> {
     pub(super) idle_timeout: Option<Duration>,
     pub(super) start_timeout: Option<Duration>,
     pub(super) rebalances: bool,
+    pub(super) timeouts: Timeouts,
+}
+
+/// The bounds on an actor's own work.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Timeouts {
+    pub(super) handler: Option<Duration>,
+    pub(super) tell: Option<Duration>,
 }
 
 impl<A: Remote> Options<A> {
@@ -58,6 +66,7 @@ impl<A: Actor> Options<A> {
             idle_timeout: None,
             start_timeout: None,
             rebalances: true,
+            timeouts: Timeouts::default(),
         }
     }
 
@@ -80,10 +89,24 @@ impl<A: Actor> Options<A> {
 
     /// Sets how long the factory and the start hook of a virtual actor may each take before another node is tried, from
     /// 1 ms; the default is 30 seconds. Below the callers' timeout, a node whose activations hang fails no call.
-    ///
-    /// Without this setting, a node's first activations of a kind have three to six seconds if another node's took under two.
     pub fn start_timeout(self, timeout: Duration) -> Self {
         Self { start_timeout: Some(timeout), ..self }
+    }
+
+    /// Sets how long a handler or [`Actor::down`] may take from its first wait, from 1 ms. It is then dropped at its
+    /// await point, and the actor fails as if it had panicked.
+    ///
+    /// By default there is no limit, and a handler that takes 30 seconds is listed among the cluster's problems.
+    pub fn handler_timeout(mut self, timeout: Duration) -> Self {
+        self.timeouts.handler = Some(timeout);
+        self
+    }
+
+    /// Sets how long each [`tell`](super::ActorRef::tell) that this actor *makes* waits for room in a full mailbox, from
+    /// 1 ms. It then fails with [`Full`](super::ErrorKind::Full). By default there is no limit.
+    pub fn tell_timeout(mut self, timeout: Duration) -> Self {
+        self.timeouts.tell = Some(timeout);
+        self
     }
 
     /// Sets whether active virtual actors move to nodes with less load, which they do by default. A move keeps only the
@@ -93,6 +116,12 @@ impl<A: Actor> Options<A> {
     }
 
     pub(super) fn check(&self, is_virtual: bool) -> Result<(), Error> {
+        let Timeouts { handler, tell } = self.timeouts;
+        for (name, timeout) in [("start", self.start_timeout), ("handler", handler), ("tell", tell)] {
+            if let Some(timeout) = timeout.filter(|it| it.as_millis() == 0) {
+                return Err(Error::invalid(format!("a {name} timeout of {timeout:?}; at least 1ms")));
+            }
+        }
         let why = match self.idle_timeout {
             _ if !(1..=MAILBOX_MESSAGES_MAX).contains(&self.capacity) => {
                 format!("a mailbox of {} messages; from 1 to {MAILBOX_MESSAGES_MAX}", self.capacity)
@@ -100,11 +129,6 @@ impl<A: Actor> Options<A> {
             _ if is_virtual && self.codec.is_none() => "a virtual actor needs Options::new, not Options::local".into(),
             _ if !is_virtual && self.start_timeout.is_some() => {
                 "Options::start_timeout is for virtual actors; use Child::start_timeout".into()
-            }
-            _ if let Some(start) = self.start_timeout
-                && start.as_millis() == 0 =>
-            {
-                format!("a start timeout of {start:?}; at least 1ms")
             }
             Some(_) if !is_virtual => "only virtual actors have an idle timeout".into(),
             Some(idle) if idle < IDLE_TIMEOUT_MIN => {

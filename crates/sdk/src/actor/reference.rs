@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_model::limits::MAILBOX_MESSAGES;
 use cairn_model::rules::actor::ActorAddress;
+use cairn_model::time::Monotonic;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::sync::{SemaphorePermit, TryAcquireError, oneshot};
@@ -19,6 +20,7 @@ use super::mailbox::{Envelope, Manner, Origin};
 use super::options::{Codec, decoding_node, on_node};
 use super::remote::outbox::{Letter, Outbox};
 use super::reply::{Late, Responder, Slot};
+use super::stuck::{Awaited, Wait};
 use super::system::Core;
 use super::watch::Subject;
 use super::{Actor, Error, ErrorKind, Exit, Facet, Remote, System, life};
@@ -49,7 +51,8 @@ impl<A: Actor> ActorRef<A> {
     /// actor or a factory, it waits at most 100 ms for a virtual or globally named actor that is starting or stopping.
     ///
     /// # Errors
-    /// See [`ErrorKind`]. `Full` if an actor would wait for its own mailbox.
+    /// See [`ErrorKind`]. `Full` if an actor would wait for its own mailbox, or longer than its
+    /// [`tell_timeout`](super::Options::tell_timeout).
     pub async fn tell(&self, message: A::Message) -> Result<(), Error> {
         match &self.0 {
             Target::Local { cell, follows_name } => {
@@ -61,9 +64,7 @@ impl<A: Actor> ActorRef<A> {
                         return is_queued.then_some(()).ok_or_else(|| cell.absence().undelivered());
                     }
                     Err(TryAcquireError::NoPermits) if !life::is_current(&cell.control) => {
-                        await_room(&cell.control.core, || cell.control.address(), cell.mailbox.room.acquire())
-                            .await
-                            .map_err(|_| TryAcquireError::Closed)
+                        Box::pin(acquire_room(&cell, life::tell_deadline(&cell.control.core))).await
                     }
                     Err(_) => cell.mailbox.try_room(),
                     permit => permit,
@@ -71,7 +72,8 @@ impl<A: Actor> ActorRef<A> {
                 push(&cell, permit, message, Origin::Tell)
             }
             Target::Routed(outbox, codec) => {
-                Box::pin(outbox.tell(Letter::new(encode(codec, message)?), TypeId::of::<A::Message>(), None)).await
+                let letter = Letter::new(encode(codec, message)?);
+                Box::pin(outbox.tell(letter, TypeId::of::<A::Message>(), life::tell_deadline(&outbox.core))).await
             }
         }
     }
@@ -114,18 +116,15 @@ impl<A: Actor> ActorRef<A> {
         if life::is_current(&cell.control) {
             return Err(asks_itself(&cell.control.address()));
         }
-        let (core, room) = (&cell.control.core, &cell.mailbox.room);
+        let core = &cell.control.core;
         let deadline = core.io.clock.now() + timeout;
         let permit = match cell.mailbox.try_room() {
-            Err(TryAcquireError::NoPermits) => match Box::pin(core.io.clock.deadline(deadline, room.acquire())).await {
-                Ok(permit) => permit.map_err(|_| TryAcquireError::Closed),
-                Err(_) => Err(TryAcquireError::NoPermits),
-            },
+            Err(TryAcquireError::NoPermits) => Box::pin(acquire_room(&cell, Some(deadline))).await,
             permit => permit,
         };
         let slot = Slot::new();
         push(&cell, permit, message, Origin::Ask(Responder::of(&slot)))?;
-        slot.wait(core, deadline, timeout).await.unwrap_or_else(|Late { has_started }| {
+        slot.wait(core, || cell.control.address(), deadline, timeout).await.unwrap_or_else(|Late { has_started }| {
             let why = format!("{} did not answer within {timeout:?}", cell.control.address());
             Err(if has_started { Error::unknown(why) } else { Error::unavailable(why).undelivered() })
         })
@@ -217,20 +216,28 @@ fn current<A: Actor>(cell: &Arc<Cell<A>>, follows_name: bool) -> Cow<'_, Arc<Cel
     (follows_name && cell.mailbox.room.is_closed()).then(successor).flatten().map_or(Cow::Borrowed(cell), Cow::Owned)
 }
 
-/// Waits for room without a limit, and warns if an actor does so for long.
-pub(super) async fn await_room<T>(core: &Core, address: impl Fn() -> String, room: impl Future<Output = T>) -> T {
-    let mut room = std::pin::pin!(room);
-    while life::is_in_actor() {
-        match Box::pin(core.io.clock.timeout(core.timeout, &mut room)).await {
-            Ok(room) => return room,
-            Err(_) => core.warn(&format!(
-                "an actor has waited over {:?} for room in the mailbox of {}; if they tell each other, use try_tell",
-                core.timeout,
-                address()
-            )),
-        }
+/// Waits for room in the mailbox of the actor at `address`. `None` if the deadline passes first.
+pub(super) async fn await_room<T>(
+    core: &Core,
+    address: impl Fn() -> String,
+    deadline: Option<Monotonic>,
+    room: impl Future<Output = T>,
+) -> Option<T> {
+    let _listed = Wait::begin(core, || Awaited::Room(address()));
+    match deadline {
+        Some(deadline) => core.io.clock.deadline(deadline, room).await.ok(),
+        None => Some(room.await),
     }
-    room.await
+}
+
+async fn acquire_room<A: Actor>(
+    cell: &Cell<A>,
+    deadline: Option<Monotonic>,
+) -> Result<SemaphorePermit<'_>, TryAcquireError> {
+    match await_room(&cell.control.core, || cell.control.address(), deadline, cell.mailbox.room.acquire()).await {
+        Some(permit) => permit.map_err(|_| TryAcquireError::Closed),
+        None => Err(TryAcquireError::NoPermits),
+    }
 }
 
 fn may_overflow<A: Actor>(cell: &Cell<A>) -> bool {

@@ -10,6 +10,7 @@ use cairn_model::time::Monotonic;
 use futures_util::FutureExt as _;
 use tokio::sync::Notify;
 
+use super::stuck::{Awaited, Wait};
 use super::system::Core;
 use super::{Error, lock};
 
@@ -76,10 +77,11 @@ impl<R> Slot<R> {
         }
     }
 
-    /// Waits for the answer until `deadline`; `timeout` is how far off that was.
+    /// Waits for the answer of the actor at `address` until `deadline`; `timeout` is how far off that was.
     pub(super) async fn wait(
         &self,
         core: &Core,
+        address: impl Fn() -> String,
         deadline: Monotonic,
         timeout: Duration,
     ) -> Result<Result<R, Error>, Late> {
@@ -94,7 +96,8 @@ impl<R> Slot<R> {
             if std::mem::take(&mut is_first) && core.nudger.add(context.waker()) {
                 return Poll::Pending;
             }
-            std::task::ready!(timer.get_or_insert_with(|| core.io.clock.sleep_until(deadline)).poll_unpin(context));
+            let begin = || (core.io.clock.sleep_until(deadline), Wait::begin(core, || Awaited::Reply(address())));
+            std::task::ready!(timer.get_or_insert_with(begin).0.poll_unpin(context));
             let mut state = lock(&self.0);
             let has_started = std::mem::replace(&mut state.phase, Phase::Ended) == Phase::Started;
             Poll::Ready(state.answer.take().ok_or(Late { has_started }))

@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
 use tokio::sync::Notify;
 
-use super::cell::AnyCell;
+use super::cell::{AnyCell, KILL_PATIENCE};
 use super::cluster::registration;
 use super::drain::{self, Part};
 use super::life::STOP_TIMEOUT;
@@ -179,6 +179,7 @@ impl Core {
 
 async fn shut_down(core: Arc<Core>) {
     let clock = &core.io.clock;
+    let _reaper = drain::reap_stuck(&core, None);
     drain::begin(&core, Part::Node).await;
     core.ending.has_drained.store(true, Ordering::Release);
     application::stop_all(&core).await;
@@ -202,7 +203,9 @@ async fn shut_down(core: Arc<Core>) {
     core.halt();
 }
 
-async fn stop_cells(core: &Core, cells: Vec<Arc<dyn AnyCell>>) {
+async fn stop_cells(core: &Core, mut cells: Vec<Arc<dyn AnyCell>>) {
+    // One that has outlasted a kill blocks its thread.
+    cells.retain(|cell| !cell.is_killed());
     let clock = &core.io.clock;
     let ended = || async {
         for cell in &cells {
@@ -218,6 +221,6 @@ async fn stop_cells(core: &Core, cells: Vec<Arc<dyn AnyCell>>) {
         let count = cells.iter().filter(|cell| cell.control().is_running()).count();
         core.warn(&format!("{count} actors did not stop within {STOP_TIMEOUT:?}, and are killed"));
         cells.iter().for_each(|cell| cell.retire());
-        let _ = clock.timeout(STOP_TIMEOUT, ended()).await;
+        let _ = clock.timeout(KILL_PATIENCE, ended()).await;
     }
 }

@@ -23,6 +23,7 @@ use super::options::Codec;
 use super::reference::Target;
 use super::reply::Nudger;
 use super::shutdown::Ending;
+use super::stuck::Stuck;
 use super::tracker::Totals;
 use super::{Actor, ActorRef, Error, ErrorKind, Metrics, Options, Remote, SystemBuilder, life, lock};
 use crate::client::Client;
@@ -53,6 +54,7 @@ pub(super) struct Core {
     pub(super) deferred: AtomicU64,
     pub(super) metrics: Metrics,
     pub(super) failed_starts: FailedStarts,
+    pub(super) stuck: Stuck,
     warnings: Repeats,
     print: Option<fn(&str)>,
 }
@@ -167,6 +169,7 @@ impl Core {
             deferred: AtomicU64::new(0),
             metrics: Metrics::default(),
             failed_starts: FailedStarts::default(),
+            stuck: Stuck::default(),
             warnings: Repeats::new(),
             print: settings.print,
         })

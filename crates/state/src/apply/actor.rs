@@ -7,17 +7,20 @@ use cairn_model::ids::LeaseId;
 use cairn_model::limits::{ACTOR_CLAIMS_MAX, ACTOR_NODES_MAX};
 use cairn_model::proto::etcdserverpb::request_op::Request;
 use cairn_model::proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, TxnRequest};
+use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1::actor_claim::Kind as ClaimKind;
 use cairn_model::proto::v1::actor_failure::Kind as FailureKind;
 use cairn_model::proto::v1::change_actors::Change;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{ActorClaim, ActorFailure, ChangeActors, ChangeActorsReply, ClaimOutcome, PutActorNode};
-use cairn_model::rules::actor::{ACTIVATIONS, DIRECTORY, GROUPS, NAMES, NODES, NodeEntry, Record, STATES, check};
+use cairn_model::rules::actor::{
+    ACTIVATIONS, DIRECTORY, GROUPS, NAMES, NODES, NodeEntry, RESERVATIONS, Record, STATES, check,
+};
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::format;
 use cairn_model::rules::kv::{NoAnswer, prefix_end};
 
-use crate::apply::{Apply, kv, lease};
+use crate::apply::{Apply, kv, lease, service};
 use crate::rows;
 use crate::rows::actor::{find_node, get, nodes, own_node, proof};
 use crate::wording::frozen;
@@ -36,7 +39,11 @@ pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeActors, user: &str) 
         return Err(KvReject::Corrupt.into());
     }
     if let Change::Put(put) = change {
-        return put_node(apply, request, put, rights);
+        let reply = put_node(apply, request, put, rights)?;
+        if reply.incarnation > 0 && apply.has(format::ACTOR_TRIALS) {
+            service::trial::note_node(apply, &request.node, put.task, user)?;
+        }
+        return Ok(reply);
     }
     let node = own_node(&kv::current(apply), &request.node, &request.secret)?;
     let mut reply = ChangeActorsReply { incarnation: node.incarnation, ..Default::default() };
@@ -62,7 +69,7 @@ fn put_node(
     for states in put.kinds.iter().map(|kind| format!("{STATES}{kind}/").into_bytes()) {
         rights.read(&states, &prefix_end(&states)).and(rights.write(&states, &prefix_end(&states)))?;
     }
-    let PutActorNode { address, certificate, kinds, ttl_s, is_update } = put.clone();
+    let PutActorNode { address, certificate, kinds, ttl_s, is_update, task: _ } = put.clone();
     let record = Record { address, certificate, kinds, proof: proof(&request.secret) };
     let found = if is_update {
         Some(own_node(&kv::current(apply), &request.node, &request.secret)?)
@@ -116,6 +123,10 @@ fn claim(
         ClaimKind::Name => (format!("{NAMES}{name}"), actor, format!("{NAMES}{name}")),
         ClaimKind::Member => (format!("{GROUPS}{name}/{actor}"), String::new(), format!("{GROUPS}{name}/{actor}")),
         ClaimKind::Activation => (format!("{ACTIVATIONS}{name}"), node.name.clone(), format!("{STATES}{name}")),
+        ClaimKind::Reservation => {
+            let permission = if name.contains('/') { STATES } else { NAMES };
+            (format!("{RESERVATIONS}{name}"), node.name.clone(), format!("{permission}{name}"))
+        }
     };
     let refuse = |kind: FailureKind, text: String| {
         Ok(ClaimOutcome { token: 0, failure: Some(ActorFailure { kind: kind.into(), text }) })
@@ -130,17 +141,40 @@ fn claim(
             return refuse(FailureKind::Denied, frozen::store::claim_denied(&permission));
         }
         Some(row) if is_own => row.create_revision.cast_unsigned(),
-        Some(row) => {
-            let holder = String::from_utf8_lossy(&row.value[..row.value.len().min(512)]);
-            return refuse(FailureKind::Taken, frozen::store::claim_taken(name, &holder));
-        }
+        Some(row) => return refuse(FailureKind::Taken, frozen::store::claim_taken(name, holder_of(&row))),
         None if held > ACTOR_CLAIMS_MAX => {
             let text = frozen::store::claims_full(&node.name, ACTOR_CLAIMS_MAX);
             return refuse(FailureKind::Full, text);
         }
-        None => kv::set_leased(apply, &key, Some((value, node.lease))).map(|()| apply.head.revision)?,
+        None => {
+            if let Some(other) = use_reservation(apply, node, claim)? {
+                sometimes!("a claim was refused for another node's reservation");
+                return refuse(FailureKind::Taken, frozen::store::claim_taken(name, &other));
+            }
+            kv::set_leased(apply, &key, Some((value, node.lease)))?;
+            apply.head.revision
+        }
     };
     Ok(ClaimOutcome { token, failure: None })
+}
+
+/// Ends the node's reservation of what it claims, so that others can take over at once if the actor fails to start.
+/// Returns the node that has the reservation, if that is another.
+fn use_reservation(apply: &mut Apply<'_>, node: &NodeEntry, claim: &ActorClaim) -> Result<Option<String>, NoAnswer> {
+    if !apply.has(format::ACTOR_TRIALS) || !matches!(claim.kind(), ClaimKind::Name | ClaimKind::Activation) {
+        return Ok(None);
+    }
+    let key = format!("{RESERVATIONS}{}", claim.name);
+    let Some(row) = get(&kv::current(apply), &key)? else { return Ok(None) };
+    if row.lease != node.lease.0 {
+        return Ok(Some(holder_of(&row)));
+    }
+    kv::set_leased(apply, &key, None)?;
+    Ok(None)
+}
+
+fn holder_of(row: &KeyValue) -> String {
+    String::from_utf8_lossy(&row.value[..row.value.len().min(512)]).into()
 }
 
 /// Removes all nodes with their leases.

@@ -170,6 +170,7 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         | Kind::ChangeRestore(_)
         | Kind::ReportReturn(_)
         | Kind::PutOrder(_)
+        | Kind::ReportTrial(_)
         | Kind::ChangeDeploy(_)
         | Kind::SetSuspicions(_) => {
             return Ok(None);

@@ -149,6 +149,15 @@ fn drop_format_9(command: &mut v1::Command) {
     match &mut command.kind {
         Some(v1::command::Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
         Some(v1::command::Kind::StopJob(stop)) => stop.deploy.clear(),
+        Some(v1::command::Kind::ChangeActors(v1::ChangeActors {
+            change: Some(v1::change_actors::Change::Claims(all)),
+            ..
+        })) => {
+            // No version knows this kind, so the command is refused.
+            for claim in all.claims.iter_mut().filter(|claim| claim.kind() == v1::actor_claim::Kind::Reservation) {
+                claim.kind = -1;
+            }
+        }
         Some(v1::command::Kind::PutJob(v1::PutJob { spec: Some(spec), deploy, .. })) => {
             deploy.clear();
             spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);

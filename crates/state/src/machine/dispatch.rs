@@ -228,6 +228,7 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
         command::Kind::ChangeNetwork(change) => answer(network::change(apply, change)?, reply::Kind::ChangeNetwork),
         command::Kind::PutProject(it) => answer(project::put(apply, it)?, reply::Kind::PutProject),
         command::Kind::ChangeDeploy(it) => answer(deploy::change(apply, user, it)?, reply::Kind::ChangeDeploy),
+        command::Kind::ReportTrial(it) => Ok(reply::Kind::ReportTrial(service::trial::report(apply, it)?)),
         command::Kind::SetSuspicions(it) => Ok(reply::Kind::SetSuspicions(suspicion::set(apply, it)?)),
         command::Kind::AllowPath(it) => answer(host_path::allow(apply, it)?, reply::Kind::AllowPath),
         command::Kind::ChangeRoutes(it) => answer(route::change(apply, user, it)?, reply::Kind::ChangeRoutes),

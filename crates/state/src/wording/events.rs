@@ -115,6 +115,14 @@ codes! {
         => format!("{instance} keeps its files: {reason}");
     TemplateChanged { instance: &'a str } = "template_changed", "template changed"
         => format!("{instance} has outdated files, and is replaced unless their inputs return");
+    /// `actors` has their addresses, separated by commas.
+    ActorsProven { version: u64, actors: &'a str } = "actors_proven", "proven"
+        => format!("version {version} has started {actors}");
+    /// The update goes on.
+    ActorsUnproven { version: u64, reason: &'a str } = "actors_unproven", "unproven"
+        => format!("not all actors of version {version} could be tried: {reason}");
+    ActorsFailed { version: u64, reason: &'a str } = "actors_failed", "trial failed"
+        => format!("version {version}: {reason}");
 
     // Volumes.
     /// `home` is a worker's id.

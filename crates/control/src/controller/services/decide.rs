@@ -54,6 +54,11 @@ pub(super) fn decide(view: &ServiceView<'_>) -> Result<(ChangeInstances, Cluster
     if let Some(error) = view.deployment_error().filter(|_| !view.wanted.is_empty()) {
         decision.blocked = Some(error.into());
     }
+    if view.instances.iter().any(|seen| seen.counts() && view.awaits_actor_trial(seen))
+        && let Some(why) = view.trial_failure()
+    {
+        decision.blocked = Some(format!("{why}; to try again: cairn job restart {}", view.job.name));
+    }
     if view.cluster.has_rollouts() && view.job.published > 0 {
         let places = view.instances.chunk_by(|one, other| one.instance.place == other.instance.place);
         let places = places.map(|place| place.iter().map(|seen| &seen.task));

@@ -65,6 +65,9 @@ impl Decision<'_> {
         }
         Ok(Some(match (newest().find(|seen| !view.is_proven(seen)), blocked) {
             (_, Some(blocked)) => format!("no progress within {seconds} s: {blocked}"),
+            (Some(seen), None) if seen.is_healthy() && view.awaits_actor_trial(seen) => {
+                format!("the actors of {} have not started within {seconds} s; see: cairn actor nodes", seen.name())
+            }
             (Some(seen), None) => {
                 let place = seen.instance.place;
                 let trouble = match seen.task.attempts.is_empty() {
@@ -89,6 +92,9 @@ impl ServiceView<'_> {
         }
         if rollout.is_deployment_refused {
             return Ok(Some(rollout.deployment_error));
+        }
+        if let Some(why) = self.trial_failure() {
+            return Ok(Some(why));
         }
         if let Some(why) = self.newest_preparations().find_map(prepare::failure) {
             return Ok(Some(why));

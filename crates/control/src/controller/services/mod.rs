@@ -11,6 +11,7 @@
 //! | `place` | the states of a place, and what happens in each |
 //! | `failure` | when an update has failed, and whether its version is at fault |
 //! | `deployments` | which instances of a deployment are asked for their services, and which stay for their runs |
+//! | `trials` | which instance must show that its version starts its actors |
 //! | `fit` | whether and where a successor can run |
 //! | `homes` | which instances return to the workers that had their fixed ports |
 //! | `prepare` | which workers fetch a package before an instance is stopped |
@@ -26,6 +27,7 @@ mod place;
 mod prepare;
 mod rebalance;
 mod suspects;
+mod trials;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +46,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub use self::deployments::Discovery;
 pub use self::fit::plan;
+pub use self::trials::Trial;
 use self::view::{Cluster, ServiceView};
 use super::Workers;
 
@@ -64,6 +67,8 @@ pub struct Services {
     pub is_overloaded: bool,
     /// By job, as of the last pass.
     pub discoveries: BTreeMap<String, Discovery>,
+    /// By job, as of the last pass.
+    pub trials: BTreeMap<String, Trial>,
 }
 
 /// A job's state at the last decision.
@@ -136,6 +141,7 @@ impl Services {
         let exists = |name: &String| jobs.binary_search_by(|job| job.name.cmp(name)).is_ok();
         self.known.retain(|name, _| exists(name));
         self.discoveries.retain(|name, _| exists(name));
+        self.trials.retain(|name, _| exists(name));
         let is_new_format = std::mem::replace(&mut self.format, head.format) != head.format;
         for known in self.known.values_mut().filter(|_| is_new_format || !changed.is_empty()) {
             known.is_settled &= !is_new_format && known.workers.as_ref().is_some_and(|ids| ids.is_disjoint(&changed));
@@ -158,15 +164,16 @@ impl Services {
                 self.is_behind |= !is_timed;
                 continue;
             }
+            self.discoveries.remove(&job.name);
+            self.trials.remove(&job.name);
             if damage::of_job(head, rows, &job)?.is_some() {
-                self.discoveries.remove(&job.name);
                 continue;
             }
             let spec = job::spec(rows, &job)?;
             let view = ServiceView::read(&cluster, &job, &spec)?;
             instances[usize::from(is_timed)] += view.instances.len().max(view.wanted.len());
             let (change, next) = decide::decide(&view)?;
-            self.discoveries.remove(&job.name);
+            self.trials.extend(view.due_trial().map(|trial| (job.name.clone(), trial)));
             self.discoveries.extend(view.discovery()?.map(|discovery| (job.name.clone(), discovery)));
             let is_settled =
                 change == ChangeInstances { job: job.name.clone(), seen: job.changes, ..Default::default() };

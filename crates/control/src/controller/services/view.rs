@@ -362,6 +362,9 @@ impl<'a> ServiceView<'a> {
     }
 
     pub(super) fn is_proven(&self, seen: &Seen) -> bool {
-        seen.is_healthy() && self.cluster.now >= self.proven_at(seen) && !self.awaits_registration(seen)
+        seen.is_healthy()
+            && self.cluster.now >= self.proven_at(seen)
+            && !self.awaits_registration(seen)
+            && !self.awaits_actor_trial(seen)
     }
 }

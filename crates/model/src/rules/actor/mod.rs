@@ -12,7 +12,7 @@ use crate::limits::{ACTOR_CLAIMS_AT_ONCE, ACTOR_KINDS_MAX};
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::v1::actor_claim::Kind as ClaimKind;
 use crate::proto::v1::change_actors::Change;
-use crate::proto::v1::{ActorClaim, ActorTicket, ChangeActors};
+use crate::proto::v1::{ActorClaim, ActorStatus, ActorTicket, ChangeActors};
 
 /// The key prefix that covers nodes, global names, groups and activations.
 pub const DIRECTORY: &str = "/cairn/actors/directory/";
@@ -22,7 +22,9 @@ pub const NODES: &str = "/cairn/actors/directory/nodes/";
 pub const NAMES: &str = "/cairn/actors/directory/names/";
 /// The key prefix of group memberships: `<group>/<actor>` follows, and the value is empty.
 pub const GROUPS: &str = "/cairn/actors/directory/groups/";
-/// Sorts after the three above, so that one watch covers those and leaves activations out.
+/// The key prefix of reservations; a global name or `<kind>/<id>` follows, and the value is the node that gets it next.
+pub const RESERVATIONS: &str = "/cairn/actors/directory/next/";
+/// Sorts after the four above, so that one watch covers those and leaves activations out.
 pub const ACTIVATIONS: &str = "/cairn/actors/directory/virtual/";
 /// The key prefix of the saved states of virtual actors; `<kind>/<id>` follows.
 pub const STATES: &str = "/cairn/actors/state/";
@@ -107,7 +109,8 @@ pub fn check(request: &ChangeActors) -> Result<(), Reject> {
 fn check_claim(claim: &ActorClaim) -> Result<(), String> {
     match ClaimKind::try_from(claim.kind).map_err(|_| "the kind of a claim is from a newer version")? {
         ClaimKind::Name | ClaimKind::Member => check_name("name", &claim.name).and(check_name("actor", &claim.actor)),
-        ClaimKind::Activation => match ActorAddress::parse(&claim.name, None)? {
+        ClaimKind::Reservation if !claim.name.contains('/') => check_name("name", &claim.name),
+        ClaimKind::Activation | ClaimKind::Reservation => match ActorAddress::parse(&claim.name, None)? {
             ActorAddress::Virtual { .. } => Ok(()),
             other => Err(format!("{other} is not the address of a virtual actor")),
         },
@@ -118,4 +121,16 @@ fn check_claim(claim: &ActorClaim) -> Result<(), String> {
 pub fn is_signed(key: &[u8], ticket: &ActorTicket) -> bool {
     let text = format!("{} {}", ticket.node, ticket.incarnation);
     hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes(), &ticket.signature).is_ok()
+}
+
+/// For how long an actor has been in its handler, and which actor it waits for.
+pub fn busy_text(actor: &ActorStatus) -> String {
+    let busy = format!("busy for {} s", actor.busy_ms / 1_000);
+    if !actor.awaited_mailbox.is_empty() {
+        format!("{busy}, waiting for room in the mailbox of {}", actor.awaited_mailbox)
+    } else if !actor.awaited_reply.is_empty() {
+        format!("{busy}, waiting for a reply of {}", actor.awaited_reply)
+    } else {
+        busy
+    }
 }

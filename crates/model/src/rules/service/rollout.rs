@@ -4,7 +4,7 @@
 //! update can fail or succeed now, and the tests of incidents check every change of a phase against it.
 
 use super::awaits_promotion;
-use crate::proto::v1::{Job, JobSpec};
+use crate::proto::v1::{Job, JobSpec, Rollout};
 
 /// How far a service is with what its operator has asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,4 +105,18 @@ impl Phase {
 /// Whether a service has yet to do what was last asked of it.
 pub fn is_open(job: &Job) -> bool {
     job.good_version != job.version || job.asked_ms > 0
+}
+
+impl Rollout {
+    /// Why the version's actors have not started in their last trial.
+    #[doc(hidden)]
+    pub fn trial_failure(&self) -> Option<&str> {
+        self.trial.as_ref().map(|trial| &*trial.failure).filter(|failure| !failure.is_empty())
+    }
+
+    /// Whether the actors of the attempt with this token are to be tried. After a failure, only a later attempt's are.
+    #[doc(hidden)]
+    pub fn awaits_trial_of(&self, attempt: u64) -> bool {
+        self.trial.as_ref().is_none_or(|last| !last.failure.is_empty() && last.attempt < attempt)
+    }
 }

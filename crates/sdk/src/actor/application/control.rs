@@ -225,6 +225,19 @@ impl Applications {
         troubles
     }
 
+    /// Why applications have failed. It is an error while one is starting, because that may still add actors.
+    pub(in crate::actor) fn failures(&self) -> Result<Vec<String>, Error> {
+        let mut failures = Vec::new();
+        for (name, entry) in &*lock(&self.entries) {
+            match &entry.state {
+                ApplicationState::Stopped | ApplicationState::Running => {}
+                ApplicationState::Failed(why) => failures.push(format!("application {name} failed: {why}")),
+                state => return Err(Error::unavailable(format!("application {name} is {state}"))),
+            }
+        }
+        Ok(failures)
+    }
+
     pub(in crate::actor) fn has_failing_check(&self) -> bool {
         lock(&self.entries).values().flat_map(|entry| &entry.checks).any(|check| !check.failure.is_empty())
     }
@@ -456,6 +469,7 @@ async fn stop_one(core: &Arc<Core>, name: &str, state: ApplicationState) {
     core.ending.stop_wanted.notify_waiters();
     if let Some(Running { root, _watcher: watcher, .. }) = running.flatten() {
         drop(watcher);
+        let _reaper = drain::reap_stuck(core, Some(name.into()));
         if !core.ending.has_drained() {
             drain::begin(core, Part::Application(name)).await;
         }

@@ -18,16 +18,21 @@ use std::time::Duration;
 
 use cairn_model::limits::MAILBOX_MESSAGES;
 use cairn_model::proto::v1::ActorStatus;
+use cairn_model::time::Monotonic;
 
 use super::application::Scope;
 use super::cluster::lease::Lease;
 use super::cluster::names::Tenure;
 use super::mailbox::{Envelope, Mailbox, Manner, Origin, Signal};
-use super::options::{Codec, on_node};
+use super::options::{Codec, Timeouts, on_node};
 use super::remote::fence;
 use super::remote::inlet::{Delivery, Inlet};
+use super::stuck::Awaited;
 use super::system::Core;
 use super::{Actor, ActorError, Down, Error, ErrorKind, Exit, Options, lock};
+
+/// How long a shutdown waits for an actor that it has killed. Only a handler that blocks its thread takes that long.
+pub(super) const KILL_PATIENCE: Duration = Duration::from_millis(500);
 
 pub(super) struct Cell<A: Actor> {
     pub(super) control: Control,
@@ -40,6 +45,8 @@ pub(super) struct Control {
     pub(super) core: Arc<Core>,
     /// For a virtual actor, `kind/id`.
     pub(super) name: Arc<str>,
+    /// Boxed, because most actors have none.
+    pub(super) timeouts: Option<Box<Timeouts>>,
     status: Mutex<Status>,
 }
 
@@ -65,6 +72,8 @@ struct Ties {
     /// Its name, and this child's place.
     supervisor: Option<(Arc<str>, u64)>,
     scope: Option<Arc<Scope>>,
+    stop_timeout: Option<Duration>,
+    last_start: Option<Result<(), String>>,
     last_exit: Option<Exit>,
     /// The global names without which no further life starts.
     names: BTreeMap<String, Tenure>,
@@ -91,7 +100,8 @@ pub(super) struct Watcher {
 impl<A: Actor> Cell<A> {
     /// Creates a cell, and takes its name.
     pub(super) fn create(core: &Arc<Core>, name: Arc<str>, options: &Options<A>) -> Result<Arc<Self>, Error> {
-        let control = Control { core: core.clone(), name, status: Mutex::default() };
+        let timeouts = (options.timeouts != Timeouts::default()).then(|| Box::new(options.timeouts));
+        let control = Control { core: core.clone(), name, timeouts, status: Mutex::default() };
         let cell =
             Arc::new(Self { control, mailbox: Mailbox::new(options.capacity, &options.facets), codec: options.codec });
         core.register(cell.clone()).map(|()| cell)
@@ -145,6 +155,12 @@ pub(super) trait AnyCell: Any + Send + Sync {
     fn has_worked(&self) -> bool;
     /// See [`Mailbox::work`].
     fn work(&self) -> std::ops::Range<u64>;
+    /// When its current handler or hook first waited.
+    fn busy_since(&self) -> Option<Monotonic>;
+    /// Whether it is starting or stopping.
+    fn is_in_hook(&self) -> bool;
+    /// Whether its current or last life was killed.
+    fn is_killed(&self) -> bool;
     fn has_codec(&self) -> bool;
     /// See [`Mailbox::remove_for_any`].
     fn remove_for_any(&self, inlet: u64) -> Vec<u64>;
@@ -213,6 +229,18 @@ impl<A: Actor> AnyCell for Cell<A> {
         self.mailbox.remove_for_any(inlet)
     }
 
+    fn busy_since(&self) -> Option<Monotonic> {
+        self.mailbox.busy_since()
+    }
+
+    fn is_in_hook(&self) -> bool {
+        self.mailbox.is_in_hook()
+    }
+
+    fn is_killed(&self) -> bool {
+        self.mailbox.killed().is_some()
+    }
+
     fn has_codec(&self) -> bool {
         self.codec.is_some()
     }
@@ -262,6 +290,11 @@ impl<A: Actor> AnyCell for Cell<A> {
             awaited_names: self.control.awaited_names().into_keys().collect(),
             ..ActorStatus::default()
         };
+        match self.control.core.stuck.awaited_by(&self.control) {
+            Some(Awaited::Room(address)) => described.awaited_mailbox = address,
+            Some(Awaited::Reply(address)) => described.awaited_reply = address,
+            None => {}
+        }
         let status = lock(&self.control.status);
         described.is_running = status.is_running && described.awaited_names.is_empty();
         if let Some(since) = self.mailbox.busy_since().filter(|_| status.is_running) {
@@ -351,6 +384,10 @@ impl dyn AnyCell {
             }
             control.core.warn(&format!("{} did not stop within {timeout:?}, and is killed", control.address()));
             self.stop(Some(life), Exit::Killed, Manner::Kill);
+            // A virtual actor keeps its claim until it has ended, and no other actor waits for it.
+            if control.core.is_stopping() && !control.is_virtual() {
+                return control.core.io.clock.timeout(KILL_PATIENCE, ended).await.unwrap_or(Exit::Killed);
+            }
         }
         ended.await
     }

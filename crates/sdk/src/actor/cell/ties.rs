@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cairn_model::rules::actor::ActorAddress;
 use tokio::sync::oneshot;
@@ -9,6 +10,7 @@ use tokio::sync::oneshot;
 use super::{Control, Duty, Ties, Watcher};
 use crate::actor::application::Scope;
 use crate::actor::cluster::names::Tenure;
+use crate::actor::life::STOP_TIMEOUT;
 use crate::actor::remote::inlet::{Inlet, Source};
 use crate::actor::{Exit, lock};
 
@@ -34,6 +36,29 @@ impl Control {
         self.if_tied(|ties| Some(ties.supervisor.as_ref()?.1))
     }
 
+    /// Its supervisor's name, and its place there.
+    pub(in crate::actor) fn supervisor(&self) -> Option<(Arc<str>, u64)> {
+        self.if_tied(|ties| ties.supervisor.clone())
+    }
+
+    /// After how long a stop kills it.
+    pub(in crate::actor) fn stop_timeout(&self) -> Duration {
+        self.if_tied(|ties| ties.stop_timeout).unwrap_or(STOP_TIMEOUT)
+    }
+
+    /// The outcome of a singleton's last start on this node.
+    pub(in crate::actor) fn last_start(&self) -> Option<Result<(), String>> {
+        self.if_tied(|ties| ties.last_start.clone())
+    }
+
+    pub(in crate::actor) fn note_start(&self, outcome: Result<(), String>) {
+        self.with_ties(|ties| ties.last_start = Some(outcome));
+    }
+
+    pub(in crate::actor) fn forget_failed_start(&self) {
+        self.if_tied(|ties| ties.last_start.take_if(|outcome| outcome.is_err()));
+    }
+
     pub(in crate::actor) fn with_names<T>(&self, work: impl FnOnce(&mut BTreeMap<String, Tenure>) -> T) -> T {
         self.with_ties(|ties| work(&mut ties.names))
     }
@@ -53,7 +78,7 @@ impl Control {
     }
 
     pub(in crate::actor) fn is_singleton(&self) -> bool {
-        self.with_names(|names| names.values().any(|it| *it == Tenure::Singleton))
+        self.if_tied(|ties| Some(ties.names.values().any(|it| *it == Tenure::Singleton))).unwrap_or(false)
     }
 
     pub(in crate::actor) fn release_names(&self) {
@@ -75,9 +100,12 @@ impl Control {
         (status.is_running, status.traps_exits) = (true, false);
     }
 
-    pub(in crate::actor) fn set_supervisor(&self, name: Arc<str>, order: u64) {
+    pub(in crate::actor) fn set_supervisor(&self, name: Arc<str>, order: u64, stop_timeout: Option<Duration>) {
         lock(&self.status).is_supervised = true;
-        self.with_ties(|ties| ties.supervisor = Some((name, order)));
+        self.with_ties(|ties| {
+            ties.supervisor = Some((name, order));
+            ties.stop_timeout = stop_timeout;
+        });
     }
 
     pub(in crate::actor) fn set_traps_exits(&self, traps: bool) {

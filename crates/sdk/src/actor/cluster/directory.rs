@@ -7,7 +7,7 @@ use std::time::Duration;
 use cairn_model::limits::RANGE_PAGE_KEYS;
 use cairn_model::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use cairn_model::proto::mvccpb::KeyValue;
-use cairn_model::rules::actor::{ACTIVATIONS, ActorAddress, DIRECTORY, GROUPS, NAMES, NODES, NodeEntry};
+use cairn_model::rules::actor::{ACTIVATIONS, ActorAddress, DIRECTORY, GROUPS, NAMES, NODES, NodeEntry, RESERVATIONS};
 use cairn_model::time::Monotonic;
 use tokio::sync::Notify;
 
@@ -32,6 +32,8 @@ pub(in crate::actor) struct Cache {
     pub(in crate::actor) names: BTreeMap<String, String>,
     /// The addresses of each group's members.
     pub(in crate::actor) groups: BTreeMap<String, BTreeSet<String>>,
+    /// The node that gets each of these global names and virtual actors next.
+    pub(in crate::actor) reservations: BTreeMap<String, String>,
     /// When each has last lost a provider.
     departed: BTreeMap<(Offer, String), Monotonic>,
 }
@@ -94,6 +96,12 @@ impl Cache {
         } else if let Some(name) = key.strip_prefix(NAMES) {
             self.departed.extend(self.names.remove(name).map(|_| ((Offer::Name, name.into()), now)));
             self.names.extend(value.split_once('@').map(|(_, node)| (name.into(), node.into())));
+        } else if let Some(name) = key.strip_prefix(RESERVATIONS) {
+            if row.version > 0 {
+                self.reservations.insert(name.into(), value.into());
+            } else {
+                self.reservations.remove(name);
+            }
         } else if let Some((group, member)) = key.strip_prefix(GROUPS).and_then(|rest| rest.split_once('/')) {
             let members = self.groups.entry(group.into()).or_default();
             if row.version > 0 {

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use cairn_model::proto::v1::actor_claim::Kind;
 use cairn_model::proto::v1::tie_actor::Tie;
 use cairn_model::rules::actor::{ActorAddress, check_name};
+use cairn_model::time::Monotonic;
 use futures_util::future::join_all;
 
 use tokio::sync::oneshot;
@@ -23,7 +24,7 @@ use crate::actor::options::Codec;
 use crate::actor::reference::{decode_reply, encode};
 use crate::actor::remote::outbox::{Letter, Outbox};
 use crate::actor::system::Core;
-use crate::actor::{ActorRef, Error, Remote, System, lock};
+use crate::actor::{ActorRef, Error, Remote, System, life, lock};
 
 /// A group, and the name of an actor of this node.
 type Key = (String, Arc<str>);
@@ -155,6 +156,7 @@ impl<A: Remote> Group<A> {
     /// `NotFound` if the group has no members; otherwise the last member's error.
     pub async fn tell_one(&self, message: A::Message) -> Result<(), Error> {
         let (json, mut search) = (encode(Codec::<A>::JSON, message)?, Search::new(&self.core, &self.name));
+        search.deadline = self.tell_deadline();
         loop {
             match self.tell(&search.next().await?, Letter::for_any(json.clone(), &self.name)).await {
                 Err(error) if !error.may_have_run() => search.last = Some(error),
@@ -182,7 +184,13 @@ impl<A: Remote> Group<A> {
     }
 
     async fn tell(&self, outbox: &Arc<Outbox>, letter: Letter) -> Result<(), Error> {
-        outbox.tell(letter, TypeId::of::<A::Message>(), Some(self.core.io.clock.now() + self.core.timeout)).await
+        outbox.tell(letter, TypeId::of::<A::Message>(), Some(self.tell_deadline())).await
+    }
+
+    /// The end of the node's timeout, or of the calling actor's tell timeout if that is shorter.
+    fn tell_deadline(&self) -> Monotonic {
+        let latest = self.core.io.clock.now() + self.core.timeout;
+        life::tell_deadline(&self.core).map_or(latest, |own| own.min(latest))
     }
 
     async fn ask(&self, outbox: &Arc<Outbox>, letter: Letter) -> Result<A::Reply, Error> {

@@ -9,6 +9,7 @@ mod publisher;
 pub(super) mod registration;
 pub(super) mod rotation;
 pub(super) mod saved;
+mod trial;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -51,6 +52,10 @@ pub(super) struct Cluster {
     registered: Notify,
     /// A member has reached the node at its address.
     is_reached: AtomicBool,
+    /// The task in which the node runs; 0: none.
+    task: u64,
+    /// One trial at a time.
+    trial: tokio::sync::Mutex<()>,
 }
 
 impl Cluster {
@@ -72,6 +77,8 @@ impl Cluster {
             denial,
             registered,
             is_reached: AtomicBool::new(false),
+            task: settings.task,
+            trial: tokio::sync::Mutex::default(),
             turns: Turns::default(),
             fences: Fences::default(),
         }

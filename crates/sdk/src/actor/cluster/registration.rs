@@ -20,7 +20,7 @@ use super::activation::{Activations, balance};
 use super::lease::Lease;
 use super::names::Names;
 use super::publisher::Publisher;
-use super::{Cluster, group};
+use super::{Cluster, group, trial};
 use crate::actor::remote::callers::Callers;
 use crate::actor::remote::peer::Peers;
 use crate::actor::system::Core;
@@ -69,7 +69,14 @@ pub(super) fn request(core: &Core, secret: &Bytes, change: Change) -> ChangeActo
 pub(super) fn record(cluster: &Cluster, is_update: bool) -> Change {
     let (address, certificate) = (cluster.address.to_string(), cluster.certificate.clone());
     let ttl_s = ttl(cluster).as_secs();
-    Change::Put(PutActorNode { address, certificate, kinds: cluster.kinds.names(), ttl_s, is_update })
+    Change::Put(PutActorNode {
+        address,
+        certificate,
+        kinds: cluster.kinds.names(),
+        ttl_s,
+        is_update,
+        task: cluster.task,
+    })
 }
 
 fn ttl(cluster: &Cluster) -> Duration {
@@ -170,6 +177,7 @@ async fn keep(core: &Arc<Core>, cluster: &Cluster, registration: &Arc<Registrati
         why = registration.publisher.run(core, cluster, &registration.secret) => why,
         never = maintain(core, cluster, registration) => never,
         never = balance::run(core, cluster, registration) => never,
+        never = trial::serve_reservations(core, cluster, registration) => never,
     }
 }
 

@@ -43,7 +43,7 @@ enum Pick {
 pub(super) struct Search<'a> {
     core: &'a Arc<Core>,
     group: &'a Arc<str>,
-    deadline: Monotonic,
+    pub(super) deadline: Monotonic,
     tried: BTreeSet<String>,
     /// Why the last member has not taken it.
     pub(super) last: Option<Error>,

@@ -98,6 +98,10 @@ impl ActorNode for Service {
             Verb::Start(name) => reply.application = changed(system.start_application(&name).await),
             Verb::Stop(name) => reply.application = changed(system.stop_application(&name).await),
             Verb::Tie(tie) => reply.failure = self.0.tie_here(tie).await.err().map(Into::into),
+            Verb::Trial(_) => match system.trial().await {
+                Ok(result) => reply.trial = Some(result),
+                Err(error) => reply.failure = Some(error.into()),
+            },
             Verb::Kill(address) => reply.failure = self.kill(&address).await.err().map(Into::into),
         }
         Ok(Response::new(reply))

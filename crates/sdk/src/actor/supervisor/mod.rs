@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use self::running::{Order, Supervising};
 use self::standby::Standby;
 use super::application::Scope;
-use super::cell::{AnyCell, Cell};
+use super::cell::{AnyCell, Cell, Control};
 use super::context::Owned;
 use super::life::{Beginning, START_TIMEOUT, STOP_TIMEOUT, Started};
 use super::mailbox::Manner;
@@ -264,6 +264,21 @@ impl<A: Actor> Starter for Typed<A> {
         }
         Ok(())
     }
+}
+
+/// Asks the supervisor of a singleton to make it a standby, because another node has reserved its name.
+pub(super) fn hand_over(singleton: &Control) {
+    if singleton.is_singleton()
+        && let Some((supervisor, place)) = singleton.supervisor()
+        && let Some(cell) = singleton.core.find(&supervisor).and_then(Core::typed::<Supervising>)
+    {
+        // If the mailbox is full, the caller asks again.
+        let _ = ActorRef(Target::Local { cell, follows_name: false }).try_tell(Order::HandOver(place));
+    }
+}
+
+pub(super) fn is_supervisor(cell: &dyn AnyCell) -> bool {
+    (cell as &dyn std::any::Any).is::<Cell<Supervising>>()
 }
 
 /// A running supervisor.

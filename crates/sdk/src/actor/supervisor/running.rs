@@ -20,6 +20,8 @@ pub(super) enum Order {
     Stop(String),
     /// The backoff of a round of restarts has passed.
     Resume(u64),
+    /// Another node has reserved the name of the singleton in this place.
+    HandOver(u64),
 }
 
 pub(super) struct Supervising {
@@ -118,7 +120,10 @@ impl Supervising {
             // Its successor on another node need not wait for the rest of the tree.
             if manner == Manner::Drain && context.cell.control.core.is_stopping() {
                 let control = self.slots[&place].cell.control();
-                control.release_names();
+                // A handler that blocks its thread outlasts a kill.
+                if !control.is_running() {
+                    control.release_names();
+                }
                 control.seal();
             }
         }
@@ -195,6 +200,34 @@ impl Supervising {
         None
     }
 
+    /// Stops a singleton, and starts it as a standby. Its siblings go on, as they do beside any standby.
+    async fn hand_over(&mut self, place: u64, context: &mut Context<Self>) -> Result<(), ActorError> {
+        let Some(slot) = self.slots.get(&place).filter(|slot| slot.child.is_singleton) else { return Ok(()) };
+        let cell = slot.cell.clone();
+        let control = cell.control();
+        // The order may have waited in the mailbox.
+        let successor = control.core.cluster()?.directory.read(|cache| cache.reservations.get(&*control.name).cloned());
+        if successor.is_none_or(|node| *node == *control.core.name) || !control.has_global_name() {
+            return Ok(());
+        }
+        if !matches!(slot.state, State::Running(_)) {
+            control.release_names();
+            return Ok(());
+        }
+        sometimes!("a singleton was handed over for a trial");
+        // Other nodes keep their messages for the next holder. Those for `name@node` would be stranded in a standby.
+        control.close_inlets();
+        self.stop(place, Manner::Drain, context).await;
+        if control.is_running() {
+            return Ok(());
+        }
+        control.release_names();
+        match self.start(place, context).await {
+            Ok(()) => Ok(()),
+            Err(error) => self.restart(place, Some(error.to_string()), context).await,
+        }
+    }
+
     async fn start_dynamic(&mut self, child: Child, context: &mut Context<Self>) -> Result<String, Error> {
         let place = self.add(Arc::new(child), true, context)?;
         self.start(place, context).await.inspect_err(|_| self.retire(place, false, context))?;
@@ -224,7 +257,7 @@ fn adopt(child: &Child, place: u64, context: &Context<Supervising>) -> Result<Ar
     if child.is_singleton {
         cell.control().with_names(|names| names.insert(child.name.clone(), Tenure::Singleton));
     }
-    cell.control().set_supervisor(own.name.clone(), place);
+    cell.control().set_supervisor(own.name.clone(), place, child.stop_timeout);
     cell.control().set_scope(own.scope());
     let retired = cell.clone();
     own.on_close(Duty::Child(cell.control().name.clone()), move || retired.retire());
@@ -253,6 +286,10 @@ impl Actor for Supervising {
         Ok(match order {
             Order::Start(child) => self.start_dynamic(child, context).await,
             Order::Stop(name) => self.remove(&name, context).await,
+            Order::HandOver(place) => {
+                self.hand_over(place, context).await?;
+                Ok(String::new())
+            }
             Order::Resume(round) => {
                 if let Some((place, why)) = self.resume(round, 0, context).await {
                     self.restart(place, Some(why), context).await?;
@@ -267,6 +304,8 @@ impl Actor for Supervising {
         let slot = self.slots.get_mut(&place).expect("a monitored child has a place");
         slot.state = State::Stopped;
         match (slot.child.restart, &down.exit, slot.is_dynamic) {
+            // It was stuck, and a stop has given it up.
+            _ if slot.cell.control().is_closed() => self.retire(place, false, context),
             (Restart::Temporary, ..) => self.retire(place, false, context),
             (Restart::Transient, Exit::Normal | Exit::Shutdown, is_dynamic) => self.retire(place, !is_dynamic, context),
             (_, Exit::NodeLost, _) => self.restart(place, None, context).await?,

@@ -60,17 +60,16 @@ impl<A: Actor> Standby<A> {
         });
         let actor = started.await.map_err(|error| {
             if control.is_singleton() {
-                control.core.note_failed_start(
-                    &control.name,
-                    control.scope().as_deref(),
-                    format!("the start of the singleton {} failed: {error}", control.name),
-                );
+                let why = format!("the start of the singleton {} failed: {error}", control.name);
+                control.core.note_failed_start(&control.name, control.scope().as_deref(), why.clone());
+                control.note_start(Err(why));
                 // Another node may do better.
                 control.release_names();
             }
             Exit::failed(error)
         })?;
         control.core.forget_failed_start(&control.name);
+        control.note_start(Ok(()));
         cell.control.with_names(|names| names.retain(|_, tenure| *tenure != Tenure::Contested));
         Ok(actor)
     }

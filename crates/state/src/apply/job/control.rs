@@ -46,6 +46,7 @@ pub(crate) fn control<'a>(
             }
             if let Some(it) = &mut job.rollout {
                 (it.deployment_error, it.is_deployment_refused) = Default::default();
+                crate::apply::service::trial::retry(it);
             }
             EventDetail::RestartRequested {}
         }

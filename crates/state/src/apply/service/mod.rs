@@ -17,6 +17,7 @@
 //! | `rollout` | the state of an update, its hook, and rollback |
 //! | `preparation` | the tasks that fetch a package before an instance is stopped |
 //! | `reserve` | the room that an update keeps for its rollback |
+//! | `trial` | whether a version can start its actors |
 //! | `reports` | what workers and watchdogs report |
 
 mod change;
@@ -24,6 +25,7 @@ pub(crate) mod preparation;
 mod reports;
 mod reserve;
 mod rollout;
+pub(crate) mod trial;
 
 use std::collections::BTreeSet;
 

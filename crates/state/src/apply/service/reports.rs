@@ -16,7 +16,7 @@ use crate::rows::{self, calendar, worker};
 use crate::wording::{EventDetail, frozen};
 
 /// The task, if this attempt of it runs.
-fn running(apply: &Apply<'_>, id: u64, token: u64) -> Result<Option<Task>, Fault> {
+pub(super) fn running(apply: &Apply<'_>, id: u64, token: u64) -> Result<Option<Task>, Fault> {
     let runs = |task: &Task| {
         task.phase() == TaskPhase::Running && rows::task::current(task).is_some_and(|it| it.token == token)
     };

@@ -99,7 +99,8 @@ pub(crate) fn on_started(
     };
     let rollout = Rollout { deployment_error: String::new(), is_deployment_refused: false, ..rollout };
     let origin = if before.is_some_and(|before| release::is_same(before, spec)) { rollout.origin } else { 0 };
-    let rollout = Rollout { origin, ..rollout };
+    let mut rollout = Rollout { origin, ..rollout };
+    super::trial::retry(&mut rollout);
     if job.rollout.as_ref() != Some(&rollout) {
         job.rollout = Some(rollout);
         job.changes += 1;

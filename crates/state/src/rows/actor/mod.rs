@@ -5,6 +5,7 @@
 //! | `directory/nodes/NODE` | a `Record` as JSON; the key's creation revision is the node's incarnation | yes |
 //! | `directory/names/NAME` | `actor@node` | yes |
 //! | `directory/groups/GROUP/actor@node` | empty | yes |
+//! | `directory/next/NAME`, `directory/next/KIND/ID` | the node that has reserved it for a trial | yes |
 //! | `directory/virtual/KIND/ID` | the node; the key's creation revision is the fencing token | yes |
 //! | `state/KIND/ID` | the saved state as JSON | no |
 //!

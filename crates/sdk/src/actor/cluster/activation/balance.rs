@@ -2,9 +2,6 @@
 //!
 //! A node with little load may be one that declines activations. So a series of moves begins with one actor, and goes
 //! on only while such nodes gain.
-//!
-//! A node that has just joined gets one actor at once. If it is a version that cannot activate the kind, it then turns
-//! unready while its predecessor still runs, and the update is rolled back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +12,7 @@ use cairn_model::proto::v1::LocateActor;
 use cairn_model::rules::actor::ActorAddress;
 use futures_util::future::join_all;
 
-use super::{Served, State};
+use super::{Served, State, addresses_of};
 use crate::actor::cluster::Cluster;
 use crate::actor::cluster::registration::Registration;
 use crate::actor::lock;
@@ -25,10 +22,6 @@ const PERIOD: Duration = Duration::from_millis(250);
 /// The pause after a change of the kind's nodes, which lets a deploy finish. It grows with each futile move.
 const PAUSE: Backoff = Backoff::new(Duration::from_secs(20), Duration::from_secs(600));
 const MOVES_AT_ONCE: u64 = 64;
-/// The actors that are offered to a new node. Two failures make it unready, and it declines while it starts.
-const TRIALS: usize = 4;
-/// Outlasts the quarantine after a node's first failed activation.
-const TRIAL_PAUSE: Duration = Duration::from_millis(1_100);
 
 pub(in crate::actor) async fn run(core: &Arc<Core>, cluster: &Cluster, registration: &Registration) -> String {
     let clock = &core.io.clock;
@@ -36,50 +29,26 @@ pub(in crate::actor) async fn run(core: &Arc<Core>, cluster: &Cluster, registrat
     loop {
         clock.sleep(PERIOD).await;
         let mut before = std::mem::take(&mut known);
-        let mut trials = Vec::new();
         for kind in cluster.kinds.names() {
             let nodes: Vec<u64> = cluster
                 .directory
                 .read(|cache| cache.serving(&kind).iter().map(|it| cache.nodes[it].incarnation).collect());
-            if before
-                .keys()
-                .any(|(name, old): &(String, Vec<u64>)| *name == kind && nodes.iter().any(|it| !old.contains(it)))
-            {
-                trials.push(try_new_node(core, cluster, registration, kind.clone()));
-            }
             let (mut due, mut futile) =
                 before.remove(&(kind.clone(), nodes.clone())).unwrap_or((clock.now() + PAUSE.nth(0), 0));
             if nodes.len() > 1 && clock.now() >= due {
-                futile =
-                    if shed(core, cluster, registration, &kind, None).await == Some(Futile) { futile + 1 } else { 0 };
+                futile = if shed(core, cluster, registration, &kind).await == Some(Futile) { futile + 1 } else { 0 };
                 due = clock.now() + PAUSE.nth(futile);
             }
             known.insert((kind, nodes), (due, futile));
         }
-        join_all(trials).await;
-    }
-}
-
-async fn try_new_node(core: &Arc<Core>, cluster: &Cluster, registration: &Registration, kind: String) {
-    for trial in 0..TRIALS {
-        if shed(core, cluster, registration, &kind, Some(trial)).await.is_none() {
-            return;
-        }
-        core.io.clock.sleep(TRIAL_PAUSE).await;
     }
 }
 
 #[derive(PartialEq)]
 struct Futile;
 
-/// Moves actors of a kind until the node has its share. A `trial` moves one, which depends on its number.
-async fn shed(
-    core: &Arc<Core>,
-    cluster: &Cluster,
-    registration: &Registration,
-    kind: &str,
-    trial: Option<usize>,
-) -> Option<Futile> {
+/// Moves actors of a kind until the node has its share.
+async fn shed(core: &Arc<Core>, cluster: &Cluster, registration: &Registration, kind: &str) -> Option<Futile> {
     let served = cluster.kinds.get(kind).filter(|it| it.kind.rebalances() && registration.activations.count() > 0)?;
     let mut loads = read_loads(cluster, kind).await?;
     let mut most = 1;
@@ -90,8 +59,7 @@ async fn shed(
         if own <= share || own - least <= least / 4 {
             return None;
         }
-        let moved =
-            evict(registration, kind, &served, trial.unwrap_or(0), most.min((own - share).div_ceil(4)) as usize);
+        let moved = evict(registration, kind, &served, most.min((own - share).div_ceil(4)) as usize);
         moved.first()?;
         let activate = |address: String| async move {
             registration.activations.released(&address).await;
@@ -101,9 +69,6 @@ async fn shed(
         let before = std::mem::replace(&mut loads, read_loads(cluster, kind).await?);
         if !before.iter().any(|(node, load)| *load + 1 < own && loads.get(node) > Some(load)) {
             return Some(Futile);
-        }
-        if trial.is_some() {
-            return None;
         }
         most = (most * 2).min(MOVES_AT_ONCE);
     }
@@ -117,12 +82,9 @@ async fn read_loads(cluster: &Cluster, kind: &str) -> Option<BTreeMap<String, u6
 }
 
 /// Stops up to `most` actors that are between messages, and have no link, and no timer or reply pending.
-fn evict(registration: &Registration, kind: &str, served: &Arc<Served>, skipped: usize, most: usize) -> Vec<String> {
+fn evict(registration: &Registration, kind: &str, served: &Arc<Served>, most: usize) -> Vec<String> {
     let mut slots = lock(&registration.activations.slots);
-    // `0` follows `/`.
-    let addresses = format!("{kind}/")..format!("{kind}0");
-    let skipped = skipped % slots.range(addresses.clone()).take(TRIALS).count().max(1);
-    let of_kind = slots.range_mut(addresses).filter(|(_, it)| Arc::ptr_eq(&it.served, served));
-    let idle = of_kind.skip(skipped).filter(|(_, it)| matches!(&it.state, State::Active(cell) if !cell.control().has_links() && cell.refuse(Some(cell.routed()))));
+    let of_kind = slots.range_mut(addresses_of(kind)).filter(|(_, it)| Arc::ptr_eq(&it.served, served));
+    let idle = of_kind.filter(|(_, it)| matches!(&it.state, State::Active(cell) if !cell.control().has_links() && cell.refuse(Some(cell.routed()))));
     idle.take(most).filter_map(|(address, slot)| slot.leave().then(|| address.clone())).collect()
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use cairn_model::backoff::Backoff;
 use cairn_model::limits::ACTOR_KINDS_MAX;
-use cairn_model::proto::v1::NodeReport;
 use cairn_model::rules::actor::{STATES, check_name};
 use cairn_model::time::Monotonic;
 
@@ -23,23 +22,12 @@ const QUARANTINE: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_
 /// A node also declines a kind if activations have been under way for this long, and none has succeeded.
 const STALLED_AFTER: Duration = Duration::from_millis(500);
 
-/// A node gives up its first activations of a kind after this time, if another node's were all [`QUICK`]. Their callers
-/// then have time to go there. A kind that is slow everywhere keeps the whole start timeout.
-const HANGS_AFTER: Duration = Duration::from_secs(3);
-const QUICK: Duration = Duration::from_secs(2);
-/// A version may just be slower, so the first time is a decline. For this long after it, twice the time is a failure.
-const PROBATION: Duration = Duration::from_secs(600);
-/// How many other nodes are asked about that.
-const COMPARED_MAX: usize = 4;
-
 /// A kind on this node.
 pub(super) struct Served {
     pub(super) kind: Arc<dyn Kind>,
     /// Of the application that serves it.
     pub(super) scope: Option<Arc<Scope>>,
     health: Mutex<Health>,
-    /// Other nodes' reports, and their time. Concurrent activations share them.
-    reports: tokio::sync::Mutex<Option<(Monotonic, Vec<NodeReport>)>>,
 }
 
 #[derive(Default)]
@@ -51,17 +39,16 @@ struct Health {
     progressed: Monotonic,
     failures: u32,
     has_succeeded: bool,
-    /// The longest successful start without a saved state, and with one.
-    slowest: [Option<Duration>; 2],
+    /// The first actor that has started from a saved state. It makes a trial needless.
+    first_restored: Option<String>,
     /// One actor may fail for its own state, and two suggest that the kind cannot start.
     first_failed: Option<String>,
-    first_given_up: Option<Monotonic>,
     quarantined_until: Monotonic,
 }
 
 impl Served {
     pub(super) fn new(kind: Arc<dyn Kind>, scope: Option<Arc<Scope>>) -> Arc<Self> {
-        Arc::new(Self { kind, scope, health: Mutex::default(), reports: Default::default() })
+        Arc::new(Self { kind, scope, health: Mutex::default() })
     }
 
     pub(super) fn is_withdrawn(&self) -> bool {
@@ -81,38 +68,6 @@ impl Served {
         (is_stalled || now < health.quarantined_until).then(slow)
     }
 
-    /// Resolves if an activation that begins now hangs, while another node could serve it.
-    pub(super) async fn hanging(&self, core: &Core, address: &str, has_state: bool) -> Error {
-        let clock = &core.io.clock;
-        let kind = address.split_once('/').map_or(address, |(kind, _)| kind).to_owned();
-        let given_up = lock(&self.health).first_given_up;
-        let (limit, verdict) = match given_up {
-            None => (HANGS_AFTER, ErrorKind::Full),
-            Some(at) if clock.now().since(at) < PROBATION => (HANGS_AFTER * 2, ErrorKind::Failed),
-            Some(_) => std::future::pending().await,
-        };
-        clock.sleep(limit).await;
-        let is_first = || !lock(&self.health).has_succeeded;
-        let mut reports = self.reports.lock().await;
-        if is_first() && reports.as_ref().is_none_or(|(at, _)| clock.now().since(*at) > HANGS_AFTER) {
-            *reports = Some((clock.now(), reports_of_others(core, &kind).await));
-        }
-        let is_quick = |it: &&NodeReport| {
-            it.troubles.is_empty()
-                && if has_state { &it.quick_kinds_with_state } else { &it.quick_kinds }.contains(&kind)
-        };
-        let node = reports.iter().flat_map(|(_, all)| all).find(is_quick).map(|it| it.name.clone());
-        drop(reports);
-        let Some(node) = node.filter(|_| is_first()) else { return std::future::pending().await };
-        lock(&self.health).first_given_up.get_or_insert(clock.now());
-        let why = format!(
-            "the activation of {address} takes over {limit:?}, and those on node {node} under {QUICK:?}; if that is \
-             expected, set Options::start_timeout"
-        );
-        core.warn(&why);
-        Error::new(verdict, why)
-    }
-
     /// Runs the start of an activation, and notes its outcome.
     pub(super) async fn observe<T>(
         &self,
@@ -128,7 +83,6 @@ impl Served {
             }
             health.starting += 1;
         }
-        let began = core.io.clock.now();
         let outcome = start.await;
         let (mut health, now) = (lock(&self.health), core.io.clock.now());
         health.starting -= 1;
@@ -136,8 +90,9 @@ impl Served {
         match &outcome {
             Ok(_) => {
                 (health.progressed, health.quarantined_until, health.failures) = (now, now, 0);
-                let slowest = &mut health.slowest[usize::from(has_state)];
-                *slowest = Some(now.since(began)).max(*slowest);
+                if has_state {
+                    health.first_restored.get_or_insert_with(|| address.into());
+                }
                 if !std::mem::replace(&mut health.has_succeeded, true) {
                     core.forget_failed_start(&all());
                 }
@@ -157,22 +112,6 @@ impl Served {
     }
 }
 
-/// The reports of the kind's other nodes. The oldest are asked, because a deploy adds its nodes after them.
-async fn reports_of_others(core: &Core, kind: &str) -> Vec<NodeReport> {
-    let Some(cluster) = &core.cluster else { return Vec::new() };
-    let others = cluster.directory.read(|cache| {
-        let mut others = cache.serving(kind);
-        others.retain(|node| **node != *core.name);
-        others.sort_by_key(|node| cache.nodes.get(node).map(|it| it.incarnation));
-        others
-    });
-    let mut asked = Vec::new();
-    for node in others.iter().take(COMPARED_MAX) {
-        asked.push(core.io.clock.timeout(QUICK / 2, cluster.client.actor_nodes(node)));
-    }
-    futures_util::future::join_all(asked).await.into_iter().flatten().flatten().flatten().collect()
-}
-
 #[derive(Default)]
 pub(in crate::actor) struct Kinds {
     served: Mutex<BTreeMap<String, Arc<Served>>>,
@@ -185,14 +124,9 @@ impl Kinds {
         lock(&self.served).iter().filter(|(_, served)| !served.is_withdrawn()).map(|(name, _)| name.clone()).collect()
     }
 
-    /// See `NodeReport::quick_kinds`.
-    pub(in crate::actor) fn quick(&self, has_state: bool) -> Vec<String> {
-        let is_quick = |health: &Health| {
-            health.slowest[usize::from(has_state)].is_some_and(|it| it < QUICK)
-                && health.failures == 0
-                && !health.is_withdrawn
-        };
-        lock(&self.served).iter().filter(|(_, it)| is_quick(&lock(&it.health))).map(|(name, _)| name.clone()).collect()
+    /// The address of the first actor of a kind that has started here from a saved state.
+    pub(in crate::actor) fn first_restored(&self, kind: &str) -> Option<String> {
+        lock(&self.get(kind)?.health).first_restored.clone()
     }
 
     pub(super) fn get(&self, name: &str) -> Option<Arc<Served>> {

@@ -19,8 +19,7 @@ use bytes::Bytes;
 
 use cairn_model::proto::v1::actor_claim;
 use cairn_model::rules::actor::{ActorAddress, STATES};
-use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot};
 
@@ -159,7 +158,6 @@ pub(in crate::actor) trait Kind: Send + Sync {
         registration: &'a Registration,
         activation: Activation,
         hand_over: &'a Notify,
-        hanging: Option<BoxFuture<'a, Error>>,
         saved: Saved,
     ) -> BoxFuture<'a, Result<Arc<dyn AnyCell>, Error>>;
 }
@@ -196,7 +194,6 @@ impl<A: Remote> Kind for Typed<A> {
         registration: &'a Registration,
         activation: Activation,
         hand_over: &'a Notify,
-        hanging: Option<BoxFuture<'a, Error>>,
         saved: Saved,
     ) -> BoxFuture<'a, Result<Arc<dyn AnyCell>, Error>> {
         Box::pin(async move {
@@ -214,14 +211,7 @@ impl<A: Remote> Kind for Typed<A> {
                 core.io.clock.sleep(START_GRACE).await;
                 Error::unavailable(format!("node {} has stopped serving {address}", core.name))
             };
-            let hanging = OptionFuture::from(hanging.filter(|_| self.1.start_timeout.is_none()));
-            let mut interrupted = std::pin::pin!(async {
-                tokio::select! {
-                    biased;
-                    error = stopped => error,
-                    Some(error) = hanging => error,
-                }
-            });
+            let mut interrupted = std::pin::pin!(stopped);
             let actor = tokio::select! {
                 biased;
                 () = registration.lease.lapsed(&*core.io.clock) => return Err(publisher::lost()),
@@ -266,9 +256,24 @@ struct Slot {
     state: State,
     hand_over: Arc<Notify>,
     is_leaving: bool,
+    /// A trial that waits for the outcome of the start.
+    trial: Option<oneshot::Sender<Result<(), Error>>>,
+}
+
+/// The range of all addresses of a kind: `0` follows `/`.
+fn addresses_of(kind: &str) -> std::ops::Range<String> {
+    format!("{kind}/")..format!("{kind}0")
 }
 
 impl Slot {
+    /// Begins an activation. The caller holds the lock of the slots until it has inserted this one.
+    fn begin(core: &Arc<Core>, registration: &Arc<Registration>, address: &str, served: Arc<Served>) -> Self {
+        let hand_over = Arc::new(Notify::new());
+        let life = live(core.clone(), registration.clone(), address.into(), served.clone(), hand_over.clone());
+        core.detach("activation", life);
+        Self { served, state: State::Starting(Vec::new()), hand_over, is_leaving: false, trial: None }
+    }
+
     /// Asks for the hand-over. False if that was done before.
     fn leave(&mut self) -> bool {
         self.hand_over.notify_one();
@@ -287,18 +292,50 @@ impl Activations {
         lock(&self.slots).len()
     }
 
+    pub(super) fn first_active(&self, kind: &str) -> Option<String> {
+        let slots = lock(&self.slots);
+        let found = slots.range(addresses_of(kind)).find(|(_, slot)| matches!(slot.state, State::Active(_)));
+        found.map(|(address, _)| address.clone())
+    }
+
+    /// Hands an actor over if it is active here; with `spares_pending`, only if it has no timer or deferred reply.
+    pub(super) fn give_up(&self, address: &str, spares_pending: bool) {
+        if let Some(slot) = lock(&self.slots).get_mut(address)
+            && matches!(&slot.state, State::Active(cell) if !(spares_pending && cell.has_pending()))
+        {
+            slot.leave();
+        }
+    }
+
     /// Waits for the end of an activation that is leaving.
     async fn released(&self, address: &str) {
         until(&self.removed, || lock(&self.slots).get(address).is_none_or(|slot| !slot.is_leaving).then_some(())).await;
     }
 
-    fn set(&self, address: &str, state: Option<State>) -> Vec<Arc<Inlet>> {
+    /// Makes a slot active, and opens the routes that have waited for it.
+    fn set_active(&self, address: &str, cell: &Arc<dyn AnyCell>) {
         let mut slots = lock(&self.slots);
-        let before = match state {
-            Some(state) => slots.get_mut(address).map(|slot| std::mem::replace(&mut slot.state, state)),
-            None => slots.remove(address).map(|slot| slot.state),
-        };
-        if let Some(State::Starting(inlets)) = before { inlets } else { Vec::new() }
+        let Some(slot) = slots.get_mut(address) else { return };
+        let before = std::mem::replace(&mut slot.state, State::Active(cell.clone()));
+        if let Some(trial) = slot.trial.take() {
+            let _ = trial.send(Ok(()));
+        }
+        drop(slots);
+        if let State::Starting(inlets) = before {
+            inlets.iter().for_each(|inlet| inlet.open(cell));
+        }
+    }
+
+    /// Frees a slot, and passes the `failure` of its start to the routes that have waited for it.
+    fn remove(&self, address: &str, failure: Option<Error>) {
+        let Some(slot) = lock(&self.slots).remove(address) else { return };
+        if let State::Starting(inlets) = slot.state {
+            inlets.iter().for_each(|inlet| inlet.close(failure.clone()));
+        }
+        if let Some((trial, failure)) = slot.trial.zip(failure) {
+            let _ = trial.send(Err(failure));
+        }
+        self.removed.notify_waiters();
     }
 }
 
@@ -336,7 +373,6 @@ pub(in crate::actor) fn open(
         }
         None => {
             let registered = core.cluster.as_ref().and_then(|cluster| cluster.kinds.get(kind));
-            let may_go_elsewhere = opener.may_decline && opener.factory.is_none();
             let served = match (opener.factory, registered) {
                 _ if core.is_closed() => return refuse("does not serve"),
                 (Some(own), _) => Served::new(own, None),
@@ -349,20 +385,31 @@ pub(in crate::actor) fn open(
                 (None, Some(served)) if opener.is_local || !served.is_withdrawn() => served,
                 (None, _) => return refuse("does not serve"),
             };
-            let hand_over = Arc::new(Notify::new());
-            let slot = Slot {
-                served: served.clone(),
-                state: State::Starting(vec![inlet]),
-                hand_over: hand_over.clone(),
-                is_leaving: false,
-            };
-            slots.insert(address.clone(), slot);
-            core.detach(
-                "activation",
-                live(core.clone(), registration.clone(), address, served, hand_over, may_go_elsewhere),
-            );
+            let slot = Slot::begin(core, registration, &address, served);
+            slots.insert(address, Slot { state: State::Starting(vec![inlet]), ..slot });
         }
     }
+}
+
+/// Activates an actor of a kind that this node serves, without a message, and waits until it has started.
+pub(super) async fn activate_here(
+    core: &Arc<Core>,
+    registration: &Arc<Registration>,
+    address: &str,
+) -> Result<(), Error> {
+    let kind = address.split_once('/').map_or(address, |(kind, _)| kind);
+    let served = core.cluster()?.kinds.get(kind).filter(|served| !served.is_withdrawn());
+    let served = served.ok_or_else(|| Error::unavailable(format!("node {} does not serve {address}", core.name)))?;
+    let (trial, outcome) = oneshot::channel();
+    {
+        let mut slots = lock(&registration.activations.slots);
+        let slot = slots.entry(address.into()).or_insert_with(|| Slot::begin(core, registration, address, served));
+        if let State::Active(_) = slot.state {
+            return Ok(());
+        }
+        slot.trial = Some(trial);
+    }
+    outcome.await.unwrap_or_else(|_| Err(publisher::lost()))
 }
 
 async fn live(
@@ -371,7 +418,6 @@ async fn live(
     address: String,
     served: Arc<Served>,
     hand_over: Arc<Notify>,
-    may_go_elsewhere: bool,
 ) {
     let (activations, claim) = (&registration.activations, claim_of(actor_claim::Kind::Activation, &address, ""));
     let token = registration.publisher.submit(Some(claim.clone())).await;
@@ -384,19 +430,13 @@ async fn live(
         let (system, scope) = (System(core.clone()), served.scope.clone());
         let has_state = saved.is_some();
         let activation = Activation { system, address: address.clone(), token, saved, scope };
-        let hanging = may_go_elsewhere.then(|| served.hanging(&core, &address, has_state).boxed());
         served
-            .observe(
-                &core,
-                &address,
-                has_state,
-                served.kind.start(&registration, activation, &hand_over, hanging, state),
-            )
+            .observe(&core, &address, has_state, served.kind.start(&registration, activation, &hand_over, state))
             .await
     })
     .await;
     if let Ok(cell) = &started {
-        activations.set(&address, Some(State::Active(cell.clone()))).iter().for_each(|inlet| inlet.open(cell));
+        activations.set_active(&address, cell);
         let exit = tokio::select! {
             biased;
             exit = cell.control().ended() => exit,
@@ -423,8 +463,7 @@ async fn live(
     if is_leaving && started.as_ref().is_ok_and(|cell| cell.has_pending()) {
         wake_successor(&core, &address);
     }
-    activations.set(&address, None).iter().for_each(|inlet| inlet.close(started.as_ref().err().cloned()));
-    activations.removed.notify_waiters();
+    activations.remove(&address, started.err());
 }
 
 /// Activates an actor that is being handed over on its next node, if there is one, without a message.

@@ -223,10 +223,12 @@ impl Outbox {
     }
 
     async fn wait(&self, slot: &Slot<Bytes>, deadline: Monotonic, timeout: Duration) -> Result<Bytes, Error> {
-        slot.wait(&self.core, deadline, timeout).await.unwrap_or_else(|Late { has_started }| match has_started {
-            true => Err(Error::unknown(format_args!("{} did not answer within {timeout:?}", self.address))),
-            false => Err(self.unreached(timeout).undelivered()),
-        })
+        slot.wait(&self.core, || self.address.to_string(), deadline, timeout).await.unwrap_or_else(
+            |Late { has_started }| match has_started {
+                true => Err(Error::unknown(format_args!("{} did not answer within {timeout:?}", self.address))),
+                false => Err(self.unreached(timeout).undelivered()),
+            },
+        )
     }
 
     pub(super) fn unreached(&self, timeout: Duration) -> Error {
@@ -255,10 +257,7 @@ impl Outbox {
             let room = self.room.notified();
             let Some(back) = self.try_submit(letter)? else { break };
             letter = back;
-            match deadline {
-                Some(deadline) => self.core.io.clock.deadline(deadline, room).await.map_err(|_| self.is_full())?,
-                None => await_room(&self.core, || self.address.to_string(), room).await,
-            }
+            await_room(&self.core, || self.address.to_string(), deadline, room).await.ok_or_else(|| self.is_full())?;
         }
         self.room.notify_one();
         Ok(())

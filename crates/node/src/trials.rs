@@ -1,0 +1,108 @@
+//! The leader has the actor nodes of a service's new version start their actors, and proposes the result.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_control::controller::Trial;
+use cairn_model::io::TaskHandle;
+use cairn_model::limits::{EXIT_MESSAGE_BYTES_MAX, REQUEST_TIMEOUT};
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::node_control::Verb;
+use cairn_model::proto::v1::{ReportTrial, SelectNodes, TrialResult};
+use cairn_model::rules::task::cut;
+use cairn_server::Server;
+use cairn_worker::Desired;
+use futures_util::future::join_all;
+use tokio::sync::oneshot;
+
+use crate::api::actors::{ActorsService, REPORT_TIMEOUT};
+
+/// The jobs that are tried at once.
+const TRIALS_MAX: usize = 64;
+/// How long a node may be gone or unreachable before it counts as one that only calls others.
+const REACH_PATIENCE: Duration = Duration::from_secs(15);
+/// A node bounds each start itself. This only ends the wait for one that hangs.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(3_600);
+const PAUSE: Duration = Duration::from_secs(2);
+/// The entries that are kept of each list in a node's result.
+const LISTED_MAX: usize = 16;
+
+/// The trials under way, by job.
+#[derive(Default)]
+pub(crate) struct Trials(BTreeMap<String, Running>);
+
+struct Running {
+    token: u64,
+    /// It closes when the task has ended.
+    ended: oneshot::Sender<()>,
+    _task: TaskHandle,
+}
+
+impl Trials {
+    /// Starts the trials that are due. One that is under way goes on until another attempt is wanted, because a failing
+    /// start may make its instance unhealthy before the result has arrived.
+    pub(crate) fn start(&mut self, server: &Arc<Server>, wanted: &BTreeMap<String, Trial>) {
+        self.0.retain(|job, it| !it.ended.is_closed() && wanted.get(job).is_none_or(|trial| trial.token == it.token));
+        for (job, trial) in wanted {
+            if self.0.contains_key(job) || self.0.len() >= TRIALS_MAX {
+                continue;
+            }
+            let (ended, guard) = oneshot::channel();
+            let (member, asked) = (server.clone(), trial.clone());
+            let work = async move {
+                // Without a result, the controller asks again.
+                if let Err(why) = run(&member, &asked).await {
+                    tracing::warn!(task = asked.task, why, "the trial of an instance's actors has no result");
+                }
+                member.io.clock.sleep(PAUSE).await;
+                drop(guard);
+            };
+            let _task = server.io.spawn.spawn("actor trial", Box::pin(work));
+            self.0.insert(job.clone(), Running { token: trial.token, ended, _task });
+        }
+    }
+}
+
+async fn run(server: &Arc<Server>, trial: &Trial) -> Result<(), String> {
+    let bounded =
+        |list: Vec<String>| list.into_iter().take(LISTED_MAX).map(|it| cut(&it, EXIT_MESSAGE_BYTES_MAX).into());
+    let mut result = TrialResult::default();
+    for of_node in join_all(trial.nodes.iter().map(|node| try_node(server, node))).await {
+        let TrialResult { proven, unproven, failures } = of_node?;
+        result.proven.extend(bounded(proven));
+        result.unproven.extend(bounded(unproven));
+        result.failures.extend(bounded(failures));
+    }
+    let report = ReportTrial { task: trial.task, token: trial.token, result: Some(result) };
+    drop(Desired::execute(&**server, Kind::ReportTrial(report), REQUEST_TIMEOUT).await);
+    Ok(())
+}
+
+async fn try_node(server: &Arc<Server>, name: &str) -> Result<TrialResult, String> {
+    let clock = &server.io.clock;
+    let actors = ActorsService::new(server.clone());
+    let unproven = |why| Ok(TrialResult { unproven: vec![why], ..TrialResult::default() });
+    let began = clock.now();
+    loop {
+        let is_late = clock.now().since(began) >= REACH_PATIENCE;
+        let targets = actors.known_targets().map_err(|status| status.message().to_owned())?;
+        if let Some(target) = targets.into_iter().find(|(node, _)| node.name == name) {
+            let report = Verb::Report(SelectNodes::default());
+            match actors.control(target.clone(), report, clock.now() + REPORT_TIMEOUT).await {
+                Ok(reply) if reply.report.as_ref().is_some_and(|report| report.takes_trials) => {
+                    let reply = actors.control(target, Verb::Trial(true), clock.now() + TRIAL_TIMEOUT).await?;
+                    return reply.trial.ok_or_else(|| reply.failure.unwrap_or_default().text);
+                }
+                Ok(_) => return unproven(format!("node {name} is built with an SDK older than 0.5")),
+                // A node can register a kind only after a member has reached it.
+                Err(why) if !target.0.record.kinds.is_empty() => return Err(why),
+                Err(why) if is_late => return unproven(format!("the leader cannot reach {why}")),
+                Err(_) => {}
+            }
+        } else if is_late {
+            return unproven(format!("node {name} is not running"));
+        }
+        clock.sleep(PAUSE).await;
+    }
+}
