@@ -4,7 +4,8 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::path::Path;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 #[doc(inline)]
@@ -13,9 +14,12 @@ use cairn_drivers::storage::data_dir;
 #[doc(inline)]
 pub use cairn_drivers::storage::sealing::AgeKeys;
 #[doc(inline)]
-pub use cairn_drivers::{DataDir, FirecrackerConfig, Shims, shims, time_syncs};
+pub use cairn_drivers::{DataDir, FirecrackerConfig, time_syncs};
+#[cfg(target_os = "linux")]
+#[doc(inline)]
+pub use cairn_drivers::{Shims, shims};
 use cairn_model::error::{Context, Fault};
-use cairn_model::io::Io;
+use cairn_model::io::{Io, Launcher};
 use cairn_node::{Node, NodeBuilder, Origin};
 #[doc(inline)]
 pub use cairn_sys::{
@@ -23,6 +27,7 @@ pub use cairn_sys::{
     read_text, runtime, stop_signal, wall_ms, write_new,
 };
 
+#[cfg(target_os = "linux")]
 pub use crate::released::drivers::shim;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use crate::released::{
@@ -79,9 +84,45 @@ pub async fn open(dir: impl AsRef<Path>) -> Result<Node, Fault> {
 /// The I/O of a node that also runs tasks. `binary` is the path of an installed `cairn`, which runs as their shim.
 ///
 /// # Errors
-/// Those of [`io`]; the directory for tasks cannot be created.
+/// Those of [`io`]; the directory for tasks cannot be created; the system is not Linux.
 pub fn io_with_tasks(dir: &Path, tls: Option<Tls>, binary: &Path) -> Result<Io, Fault> {
     let io = io(dir, tls)?;
-    let shims = shims(dir)?.with_binary(binary.to_owned());
-    Ok(Io { launcher: Some(Arc::new(shims)), ..io })
+    let launcher = launcher(dir, LauncherSettings { binary: Some(binary.into()), ..LauncherSettings::default() })?;
+    Ok(Io { launcher: Some(launcher), ..io })
+}
+
+/// How a node runs tasks.
+#[derive(Default)]
+#[cfg_attr(not(target_os = "linux"), allow(dead_code))]
+pub(crate) struct LauncherSettings {
+    /// The shim; by default this program.
+    pub(crate) binary: Option<PathBuf>,
+    pub(crate) ports: Option<RangeInclusive<u16>>,
+    pub(crate) authority: Option<PathBuf>,
+    pub(crate) task_user: Option<String>,
+    pub(crate) firecracker: FirecrackerConfig,
+}
+
+/// The launcher of a node whose data directory is `dir`.
+#[cfg(target_os = "linux")]
+pub(crate) fn launcher(dir: &Path, settings: LauncherSettings) -> Result<Arc<dyn Launcher>, Fault> {
+    let mut shims = shims(dir)?;
+    if let Some(binary) = settings.binary {
+        shims = shims.with_binary(binary);
+    }
+    if let Some(ports) = settings.ports {
+        shims = shims.with_port_range(ports);
+    }
+    if let Some(file) = settings.authority {
+        shims = shims.with_authority(file);
+    }
+    if let Some(user) = settings.task_user {
+        shims = shims.with_task_user(&user).map_err(|why| Fault::new(format!("task_user {user:?}: {why}")))?;
+    }
+    Ok(Arc::new(shims.with_firecracker(settings.firecracker).map_err(|why| Fault::new(why.to_string()))?))
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn launcher(_: &Path, _: LauncherSettings) -> Result<Arc<dyn Launcher>, Fault> {
+    Err(Fault::new("running tasks, services and VMs needs Linux"))
 }

@@ -146,6 +146,12 @@ pub fn main() -> i32 {
     };
     match &cli.command {
         Command::Beside { parent, command } => return child::become_program(*parent, command),
+        Command::Start(_) | Command::Init(_) | Command::Reset(_) | Command::StopTasks(_)
+            if !cfg!(target_os = "linux") =>
+        {
+            tell!("error: the nodes of a cluster need Linux; for one without a worker on this machine, run: cairn dev");
+            return 2;
+        }
         // At a shutdown it must outlive the instances, to report their end.
         Command::Watchdog(_) => cairn_sys::block_stop_signals(),
         _ => {}

@@ -16,7 +16,6 @@ mod file;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use cairn_drivers::FirecrackerConfig;
 use cairn_model::error::Fault;
@@ -178,8 +177,8 @@ async fn embed(embedded: &Embedded, firecracker: Option<FirecrackerConfig>, besi
         for path in [&mut config.binary_path, &mut config.kernel_path, &mut config.rootfs_path].into_iter().flatten() {
             *path = beside.join(&path);
         }
-        let shims = os::shims(&dir).map_err(invalid)?.with_binary(cairn).with_firecracker(config);
-        io.launcher = Some(Arc::new(shims.map_err(|error| Error::invalid(error.to_string()))?));
+        let settings = os::LauncherSettings { binary: Some(cairn), firecracker: config, ..Default::default() };
+        io.launcher = Some(os::launcher(&dir, settings).map_err(invalid)?);
     }
     NodeBuilder::new(io, listen).origin(origin).start().await.map_err(invalid)
 }

@@ -5,6 +5,7 @@ pub mod file {
 }
 
 /// The shim: the process that supervises one attempt of a task, and outlives its node.
+#[cfg(target_os = "linux")]
 pub mod shim {
     pub use cairn_drivers::shim::{become_program, run};
 }

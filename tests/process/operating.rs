@@ -177,3 +177,13 @@ fn variables_configure_a_node_and_do_not_reach_its_tasks() {
     assert!(inherited.contains("CAIRN_TASK_ID=") && !inherited.contains("CAIRN_START_"), "{inherited}");
     assert!(text(&run(&["worker", "list", "--endpoints", &member.address]).stdout).contains("laptop"));
 }
+
+#[test]
+fn dev_without_a_worker_serves_keys_and_offers_no_room_for_tasks() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().to_str().unwrap();
+    let dev = Running::start(&["dev", "--no-worker", "--data-dir", data, "--listen", "127.0.0.1:0"]);
+    assert!(dev.kv(&["put", "k", "v"]).status.success());
+    assert_eq!(text(&run(&["worker", "list", "-o", "json", "--endpoints", &dev.address]).stdout).trim(), "[]");
+    assert!(!dir.path().join("tasks").exists());
+}

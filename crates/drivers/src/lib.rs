@@ -11,40 +11,36 @@
 //! | `storage` | the data directory, blobs, volumes and archives |
 //! | `source` | downloads and image registries |
 //!
+//! The first five need Linux, and are left out on macOS.
+//!
 //! It knows neither the log nor the state, and `cairn-worker` decides what runs.
 //!
 //! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // this crate calls the operating system
+#![cfg_attr(not(target_os = "linux"), allow(dead_code))] // only a worker uses much of `storage`
 
 pub mod acme;
+#[cfg(target_os = "linux")]
 mod attempt;
+#[cfg(target_os = "linux")]
 pub mod driver;
+#[cfg(target_os = "linux")]
 mod launcher;
+#[cfg(target_os = "linux")]
 mod overlay;
+#[cfg(target_os = "linux")]
 mod relay;
 pub mod render;
+#[cfg(target_os = "linux")]
 pub mod shim;
 pub mod source;
 pub mod storage;
 
-use std::path::Path;
+pub use cairn_sys::process::find_program;
 
-use cairn_model::error::{Context, Fault};
-use cairn_sys::process::own_binary;
-
-pub use self::driver::find_program;
-pub use self::driver::firecracker::FirecrackerConfig;
-pub use self::launcher::Shims;
+#[cfg(target_os = "linux")]
+pub use self::launcher::{Shims, shims};
 pub use self::storage::data_dir::DataDir;
+pub use self::storage::microvm::FirecrackerConfig;
 pub use self::storage::scratch::{FreshDir, time_syncs};
-
-/// The launcher of a node whose data directory is `dir`. It starts the current executable as the shim, so that
-/// executable must pass such command lines to `cairn::cli::main`.
-///
-/// # Errors
-/// The directory for tasks cannot be created.
-pub fn shims(dir: &Path) -> Result<Shims, Fault> {
-    let dir = std::path::absolute(dir).context(|| format!("find {}", dir.display()))?.join("tasks");
-    Shims::open(dir, own_binary).context(|| "create the directory for tasks".into())
-}

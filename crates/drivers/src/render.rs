@@ -45,10 +45,14 @@ pub(crate) fn in_child(binary: &Path, job: &[u8]) -> io::Result<Vec<u8>> {
 pub fn serve() -> io::Result<()> {
     nix::unistd::alarm::set(RENDER_TIME.as_secs() as u32);
     // A core dump would hold the values of keys.
+    #[cfg(target_os = "linux")]
     nix::sys::prctl::set_dumpable(false)?;
-    for (resource, most) in
-        [(Resource::RLIMIT_CPU, RENDER_CPU_TIME.as_secs()), (Resource::RLIMIT_DATA, RENDER_MEMORY_BYTES)]
-    {
+    let mut limits = vec![(Resource::RLIMIT_CPU, RENDER_CPU_TIME.as_secs())];
+    // On macOS only the command line renders, and the templates are its user's own.
+    if cfg!(target_os = "linux") {
+        limits.push((Resource::RLIMIT_DATA, RENDER_MEMORY_BYTES));
+    }
+    for (resource, most) in limits {
         let (_, hard) = getrlimit(resource)?;
         setrlimit(resource, most.min(hard), hard)?;
     }

@@ -10,12 +10,18 @@ use nix::time::{ClockId, clock_gettime};
 /// The longest sleep before the clock is read again, because timers do not advance while the machine is suspended.
 const UNWATCHED_MAX: Duration = Duration::from_secs(2);
 
-/// Reads `CLOCK_BOOTTIME` for deadlines, because it advances during suspend, and sleeps on tokio's timers.
+#[cfg(target_os = "linux")]
+const UPTIME: ClockId = ClockId::CLOCK_BOOTTIME;
+/// On macOS this clock goes on while the machine sleeps, according to clock_gettime(3).
+#[cfg(target_os = "macos")]
+const UPTIME: ClockId = ClockId::CLOCK_MONOTONIC;
+
+/// Reads a clock that advances during suspend for deadlines, and sleeps on tokio's timers.
 pub struct SystemClock;
 
 impl Clock for SystemClock {
     fn now(&self) -> Monotonic {
-        let now = clock_gettime(ClockId::CLOCK_BOOTTIME).expect("every Linux since 2.6.39 has CLOCK_BOOTTIME");
+        let now = clock_gettime(UPTIME).expect("Linux has this clock since 2.6.39, and macOS since 10.12");
         Monotonic::from_nanos(u64::try_from(Duration::from(now).as_nanos()).expect("uptime fits 584 years"))
     }
 

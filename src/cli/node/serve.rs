@@ -8,18 +8,16 @@ use std::time::Duration;
 use cairn_cli::access::{Access, ServerTls};
 use cairn_cli::log;
 use cairn_cli::{Failure, tell};
-use cairn_drivers::Shims;
 use cairn_model::error::{Context, Fault};
 use cairn_model::history::History;
 use cairn_model::ids::Address;
-use cairn_model::io::Io;
+use cairn_model::io::{Io, Launcher};
 use cairn_model::proto::v1::DebugFile;
 use cairn_node::Role;
 use cairn_node::api::Program;
 use cairn_node::api::dashboard::Pages;
 use cairn_node::{Node, NodeBuilder, Origin};
 use cairn_raft::tail::Retention;
-use cairn_sys::process::notify;
 use cairn_sys::text;
 use cairn_worker::{Offer, WorkerConfig};
 use futures_util::future::OptionFuture;
@@ -55,6 +53,8 @@ pub struct Options {
     pub election_timeout: Duration,
     pub retention: Retention,
     pub role: cairn_node::Role,
+    /// False for `cairn dev --no-worker`, which touches neither tasks nor their files.
+    pub has_launcher: bool,
     pub worker: WorkerConfig,
     /// Its reserved and counted resources, and its overcommit.
     pub offer: Offer,
@@ -121,20 +121,10 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
     let program = program(data_dir, &options).map_err(Failure::usage)?;
     let mut io = tokens.into_iter().fold(os::io(data_dir, tls)?, Io::with_tokens);
     let _reloading = options.reloads.then(|| reloader.start(&io));
-    // A server runs no tasks, but keeps blobs.
-    let shims = options.service_ports.clone().into_iter().fold(cairn_drivers::shims(data_dir)?, Shims::with_port_range);
-    let mut shims = options.access.tls_ca.clone().into_iter().fold(shims, Shims::with_authority);
-    if let Some(user) = options.task_user.as_ref().filter(|_| options.role != Role::Server) {
-        shims = shims.with_task_user(user).map_err(|why| Failure::usage(format!("task_user {user:?}: {why}")))?;
-    }
-    if options.role != Role::Server {
-        shims = shims.with_firecracker(options.firecracker.clone()).map_err(Failure::usage)?;
+    if options.has_launcher {
+        io.launcher = Some(launcher(data_dir, &options).map_err(Failure::usage)?);
     }
     warn_of_tasks(&options, has_token);
-    if options.role == Role::Server {
-        check_no_tasks(&shims, data_dir).map_err(Failure::usage)?;
-    }
-    io.launcher = Some(Arc::new(shims));
     let clock = io.clock.clone();
     let spawn = io.spawn.clone();
     let is_worker = options.role == Role::Worker;
@@ -183,7 +173,8 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
     };
     options.remembered.iter().try_for_each(|remembered| remembered.store(data_dir))?;
     // Notify before `wait_ready`: the first member to return from an outage may wait indefinitely for a quorum.
-    if let Err(error) = notify::notify_ready() {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = cairn_sys::process::notify::notify_ready() {
         tracing::warn!(%error, "cannot notify the service manager");
     }
     let _checking = advertises.then(|| node.check_advertised());
@@ -237,6 +228,23 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
     }
     tell!("stopped");
     Ok(())
+}
+
+fn launcher(data_dir: &Path, options: &Options) -> Result<Arc<dyn Launcher>, Fault> {
+    if options.role == Role::Server {
+        // A server runs no tasks, but keeps blobs.
+        let launcher = os::launcher(data_dir, os::LauncherSettings::default())?;
+        check_no_tasks(&*launcher, data_dir)?;
+        return Ok(launcher);
+    }
+    let settings = os::LauncherSettings {
+        binary: None,
+        ports: options.service_ports.clone(),
+        authority: options.access.tls_ca.clone(),
+        task_user: options.task_user.clone(),
+        firecracker: options.firecracker.clone(),
+    };
+    os::launcher(data_dir, settings)
 }
 
 fn program(data_dir: &Path, options: &Options) -> Result<Program, String> {

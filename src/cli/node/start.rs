@@ -13,7 +13,6 @@ use cairn_model::consensus::LOG_FILE;
 use cairn_model::error::{Context, Fault};
 use cairn_model::history::History;
 use cairn_model::ids::Address;
-use cairn_model::io::Launcher;
 use cairn_model::limits::{
     CONNECTION_THREADS_MAX, ELECTION_TIMEOUT, FREE_SPACE_FLOOR, KEYS_QUOTA, LOG_ENTRIES_KEPT, PROGRESS_INTERVAL,
     TXN_OPERATIONS_CEILING, TXN_OPERATIONS_MAX,
@@ -75,6 +74,9 @@ pub struct Dev {
     /// Start with an empty data directory, and remove it on exit
     #[arg(long, conflicts_with = "data_dir")]
     fresh: bool,
+    /// Serve keys, workflows, objects and actors, and run no tasks; on macOS, this is always so
+    #[arg(long, conflicts_with = "service_ports")]
+    no_worker: bool,
     /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:7400")]
     listen: Address,
@@ -133,8 +135,8 @@ impl Reset {
             return Err(Failure::Refused(format!("{dir} holds no node of a cluster; nothing has changed")));
         }
         let mut io = os::io(&self.data_dir, None)?;
-        let launcher = std::sync::Arc::new(cairn_drivers::shims(&self.data_dir)?);
-        let volumes = Launcher::volumes(&*launcher).len();
+        let launcher = os::launcher(&self.data_dir, os::LauncherSettings::default())?;
+        let volumes = launcher.volumes().len();
         io.launcher = Some(launcher);
         cairn_node::reset(&io).await?;
         say!("{dir} belongs to no cluster, and keeps {volumes} volumes; its old data is in {RETIRED}*");
@@ -332,6 +334,7 @@ impl Dev {
             Ok(dir) => Sealing::OnDemand(dir.with_file_name("dev-sealing-key")),
             Err(_) => Sealing::None,
         };
+        let has_worker = cfg!(target_os = "linux") && !self.no_worker;
         let options = Options {
             listen: self.listen,
             advertise: None,
@@ -353,7 +356,8 @@ impl Dev {
             insecure: false,
             election_timeout: ELECTION_TIMEOUT,
             retention: Retention::default(),
-            role: cairn_node::Role::Both,
+            role: if has_worker { cairn_node::Role::Both } else { cairn_node::Role::Server },
+            has_launcher: has_worker,
             worker: WorkerConfig {
                 ends_services: true,
                 features: Remembered::default().with_name(vec![NAMESPACES.into()])?,
@@ -387,8 +391,13 @@ impl Dev {
                 "127.0.0.1:7400" => String::new(),
                 _ => format!(" --endpoints {}", node.address()),
             };
+            if !has_worker {
+                say!("It has no worker, so it runs no tasks, services or VMs. Those need a worker on Linux.");
+            }
             say!("\nTry, in another terminal:");
-            say!("  cairn run{endpoints} -- sh -c 'echo hello; sleep 1; echo bye'");
+            if has_worker {
+                say!("  cairn run{endpoints} -- sh -c 'echo hello; sleep 1; echo bye'");
+            }
             say!("  cairn kv{endpoints} put greeting hello\n  cairn kv{endpoints} get greeting\n  cairn cluster{endpoints} status");
             say!("\nThe dashboard is at http://{}/ui", node.address());
             say!("\nCtrl-C stops it.");
@@ -618,6 +627,7 @@ impl Start {
             sealing: sealing_key.map_or(Sealing::None, Sealing::File),
             retention: Retention { entries: log_entries, ..Retention::default() },
             role: role.into(),
+            has_launcher: true,
             worker: WorkerConfig { capacity, features: offered.with_name(features)?, ..WorkerConfig::default() },
             offer,
             task_user: self.task_user.or(config.task_user),

@@ -15,11 +15,11 @@ use cairn_model::proto::v1::exit::Reason;
 use cairn_node::Node;
 use cairn_node::watchdog::Watchdog;
 use cairn_sys::SystemClock;
-use cairn_sys::process;
 use cairn_sys::process::child;
 use clap::Args;
 
 use super::config::Config;
+use crate::os;
 
 /// How long killed attempts may take to end.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +38,7 @@ impl RunWatchdog {
         let what = || "read the watchdog's orders".to_owned();
         let watchdog: Watchdog =
             serde_json::from_str(&cairn_sys::read_text(Path::new("-")).context(what)?).context(what)?;
-        watchdog.run(self.access.client_io()?, &cairn_drivers::shims(&self.data_dir)?).await;
+        watchdog.run(self.access.client_io()?, &*os::launcher(&self.data_dir, Default::default())?).await;
         Ok(())
     }
 }
@@ -93,8 +93,9 @@ impl StopTasks {
             return Err(Failure::Refused(format!("no node has run in {dir}")));
         }
         // The node's user can write these files, so root must not follow what they say.
-        process::become_owner_of(&data_dir).context(|| format!("become the owner of {dir}"))?;
-        let (launcher, what) = (cairn_drivers::shims(&data_dir)?, || format!("stop the tasks in {dir}"));
+        #[cfg(target_os = "linux")]
+        cairn_sys::process::become_owner_of(&data_dir).context(|| format!("become the owner of {dir}"))?;
+        let (launcher, what) = (os::launcher(&data_dir, Default::default())?, || format!("stop the tasks in {dir}"));
         let running = launcher.list().context(what)?.into_iter().filter(|found| found.exit.is_none());
         let mut left: Vec<_> = running.map(|found| found.token).collect();
         let count = left.len();

@@ -1,6 +1,6 @@
 //! `cairn worker allow-path` and `revoke-path`.
 
-use cairn_drivers::driver::container::SHIFT;
+use cairn_drivers::storage::volumes::SHIFT;
 use cairn_jobs::worker::WorkerName;
 use cairn_model::features::TASK_USER;
 use cairn_model::proto::v1::command::Kind;

@@ -3,9 +3,9 @@
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
-use cairn_drivers::driver::firecracker;
-use cairn_drivers::driver::qemu::image;
 use cairn_drivers::render;
+use cairn_drivers::storage::image;
+use cairn_drivers::storage::microvm;
 use cairn_drivers::storage::user_files::{WHOLE, digest};
 use cairn_jobs::file::Origin;
 use cairn_jobs::file::vm::{Part, VmSpec};
@@ -56,8 +56,8 @@ impl Origin for Beside {
 
     fn read_vm_file(&self, vm: &VmSpec, part: Part, path: &Path) -> Result<File, Fault> {
         let checked = match (part, vm.driver == FIRECRACKER) {
-            (Part::Kernel, true) => firecracker::files::check_kernel(path),
-            (Part::Image, true) => firecracker::files::check_image(path, vm.disk_bytes()?),
+            (Part::Kernel, true) => microvm::check_kernel(path),
+            (Part::Image, true) => microvm::check_image(path, vm.disk_bytes()?),
             (Part::Image, false) => check_image(path, vm.kernel.is_some(), vm.disk_bytes()?),
             (Part::Kernel | Part::Initrd, _) => Ok(()),
         };

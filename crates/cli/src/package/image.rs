@@ -13,7 +13,6 @@ use cairn_model::proto::v1::health_check::Way;
 use cairn_model::proto::v1::{HealthCheck, HealthProgram, Image, ImageConfig, Mount, TaskOptions, TaskSpec};
 use cairn_model::rules::package::SIGNAL_MAX;
 use cairn_sdk::client::Client;
-use nix::sys::signal::Signal;
 
 use super::pull::{read, read_kept};
 use crate::Failure;
@@ -26,6 +25,13 @@ const TIME_MIN: Duration = Duration::from_millis(100);
 /// A larger configuration is not kept with its job.
 const CONFIG_BYTES_MAX: usize = 16 * 1024;
 
+/// The signals from 1 on, as a worker numbers them (signal(7) of Linux). On macOS, several have other numbers.
+const LINUX_SIGNALS: [&str; 31] = [
+    "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE", "ALRM", "TERM",
+    "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO",
+    "PWR", "SYS",
+];
+
 /// The number of a signal as images write it: `15`, `SIGPWR` or `SIGRTMIN+3`.
 fn signal_number(text: &str) -> Option<u32> {
     /// The C library keeps the first two of Linux's real-time signals for itself.
@@ -36,7 +42,8 @@ fn signal_number(text: &str) -> Option<u32> {
         "RTMAX" => SIGNAL_MAX,
         name if let Some(more) = name.strip_prefix("RTMIN+") => RTMIN.checked_add(more.parse().ok()?)?,
         name if let Some(less) = name.strip_prefix("RTMAX-") => SIGNAL_MAX.checked_sub(less.parse().ok()?)?,
-        name => name.parse().ok().or(format!("SIG{name}").parse::<Signal>().ok().map(|it| it as u32))?,
+        name if let Some(at) = LINUX_SIGNALS.iter().position(|known| *known == name) => at as u32 + 1,
+        name => name.parse().ok()?,
     };
     (1..=SIGNAL_MAX).contains(&number).then_some(number)
 }
@@ -90,7 +97,7 @@ pub(super) async fn pin(
     if let Some(text) = process.stop_signal.filter(|text| !text.is_empty() && !written.has_kill_signal) {
         let unknown = || Fault::new(format!("its stop signal {text:?} is unknown; give the task a kill_signal"));
         let number = signal_number(&text).ok_or_else(unknown).context(what)?;
-        match Signal::try_from(number.cast_signed()).ok().and_then(|it| signal(it.as_str()).ok()) {
+        match LINUX_SIGNALS.get(number as usize - 1).and_then(|name| signal(name).ok()) {
             Some(name) => options.kill_signal = if name == "TERM" { String::new() } else { name },
             None => stop_signal = number,
         }

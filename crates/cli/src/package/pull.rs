@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use cairn_drivers::driver::container;
 use cairn_drivers::source::Held;
 use cairn_drivers::source::registry::{self, Description, Reference};
 use cairn_jobs::file::image::ImageFile;
@@ -164,7 +163,7 @@ async fn architecture(written: &ImageFile, client: &Client) -> Result<String, Fa
     let is_offered = |architecture: &&str| {
         workers.iter().flat_map(|worker| &worker.features).any(|feature| Some(&**feature) == platform(architecture))
     };
-    let own = container::architecture();
+    let own = cairn_sys::process::architecture();
     Ok([own, "amd64", "arm64"].into_iter().find(is_offered).unwrap_or(own).into())
 }
 

@@ -12,7 +12,7 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
-use cairn_drivers::driver::qemu::image;
+use cairn_drivers::storage::image;
 use cairn_drivers::storage::user_files::{NewFile, digest_part, open_part, tar_members};
 use cairn_drivers::storage::volumes::DISK;
 use cairn_model::error::{Context, Fault};

@@ -24,6 +24,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::attempt::{LaunchFile, MOUNT_POINT, MOUNTED_VOLUMES, WORK, read_launch};
+use crate::find_program;
 use crate::storage::blobs::BlobDir;
 use crate::storage::prepared::{PreparedDir, Recipe};
 use crate::storage::volumes::DATA;
@@ -121,7 +122,7 @@ pub(crate) struct Machine {
     pub(crate) binary: PathBuf,
     pub(crate) blobs: Arc<BlobDir>,
     pub(crate) prepared: Arc<PreparedDir>,
-    pub(crate) firecracker: firecracker::FirecrackerConfig,
+    pub(crate) firecracker: crate::FirecrackerConfig,
     /// Has the [directory](crate::overlay::directory) of each network of containers.
     pub(crate) directories: PathBuf,
 }
@@ -243,12 +244,6 @@ fn mounts(options: &TaskOptions) -> Vec<Mount> {
         .flat_map(|it| &it.mounts)
         .map(|it| Mount(it.source().clone(), it.path.clone(), it.is_read_only))
         .collect()
-}
-
-/// Looks for a program in `PATH`.
-pub fn find_program(name: &str) -> Option<PathBuf> {
-    let paths = std::env::var_os("PATH").unwrap_or_default();
-    std::path::absolute(std::env::split_paths(&paths).map(|dir| dir.join(name)).find(|path| path.is_file())?).ok()
 }
 
 /// The driver of a new attempt.

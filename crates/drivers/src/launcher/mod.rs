@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, Once, OnceLock};
 
+use cairn_model::error::{Context as _, Fault};
 use cairn_model::features::LIMITS;
 use cairn_model::ids::Token;
 use cairn_model::io::{
@@ -62,6 +63,16 @@ use crate::{FirecrackerConfig, attempt, driver};
 const REMOVED: &str = "removed";
 /// The file, beside the attempts, that says how far their output is shipped.
 const LOG_CURSORS: &str = "shipped";
+
+/// The launcher of a node whose data directory is `dir`. It starts the current executable as the shim, so that
+/// executable must pass such command lines to `cairn::cli::main`.
+///
+/// # Errors
+/// The directory for tasks cannot be created.
+pub fn shims(dir: &Path) -> Result<Shims, Fault> {
+    let dir = std::path::absolute(dir).context(|| format!("find {}", dir.display()))?.join("tasks");
+    Shims::open(dir, cairn_sys::own_binary).context(|| "create the directory for tasks".into())
+}
 
 /// The real [`Launcher`]: runs each attempt under a shim process.
 pub struct Shims {

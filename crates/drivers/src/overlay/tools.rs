@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::driver::find_program;
+use crate::find_program;
 
 pub(super) const IP: &str = "ip";
 pub(super) const BRIDGE: &str = "bridge";

@@ -3,7 +3,7 @@
 use std::io;
 use std::process::{Command, Stdio};
 
-use crate::driver::find_program;
+use crate::find_program;
 
 /// The builders in the order of preference, each with skopeo's transport to its images.
 pub const BUILDERS: [Builder; 3] = [

@@ -44,14 +44,15 @@ pub fn get(url: &str, bytes_max: u64) -> io::Result<Held> {
     if total > bytes_max {
         return Err(too_long());
     }
-    let (mut reader, mut file) = (body.into_reader(), tempfile::tempfile()?);
+    let mut reader = body.into_reader();
+    let mut held = Held::temporary()?;
     let (mut bar, mut done) = (Bar::start(), 0);
-    while let bytes @ 1.. = io::copy(&mut (&mut reader).take(FILE_PIECE_BYTES as u64), &mut file)? {
+    while let bytes @ 1.. = io::copy(&mut (&mut reader).take(FILE_PIECE_BYTES as u64), &mut held.file)? {
         done += bytes;
         if done > bytes_max {
             return Err(too_long());
         }
         bar.show(done, total.max(done));
     }
-    Ok(Held(file))
+    Ok(held)
 }

@@ -1,9 +1,8 @@
 //! Reads container images with skopeo, which knows registries, their logins and mirrors, and local archives.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
-use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -11,7 +10,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use cairn_model::rules::package::FILE_TRANSPORTS;
 use cairn_model::rules::vm::check_hash;
-use cairn_sys::process::child::{memory_file, output_within};
+use cairn_sys::process::child::output_within;
 use cairn_sys::terminal::stderr::tell;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -32,7 +31,7 @@ pub struct Reference {
     name: String,
     architecture: String,
     /// The login in the format of `--authfile`.
-    login: Option<File>,
+    login: Option<Held>,
 }
 
 /// What a name means in its registry.
@@ -163,7 +162,8 @@ impl Reference {
         if let Some(login) = login {
             reference
                 .login
-                .insert(memory_file()?)
+                .insert(Held::in_memory()?)
+                .file
                 .write_all(json!({ "auths": { host: login } }).to_string().as_bytes())?;
         }
         Ok(reference)
@@ -200,10 +200,13 @@ impl Reference {
             command.arg(format!("{prefix}tls-verify=false"));
         }
         if let Some(login) = &self.login {
-            command.arg(format!("{prefix}authfile=/proc/{}/fd/{}", std::process::id(), login.as_raw_fd()));
+            command.arg(format!("{prefix}authfile={}", login.path_for_child().display()));
         }
         output_within(command.args(arguments).stdin(Stdio::null()), timeout).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => io::Error::other("this needs skopeo on this machine: apt install skopeo"),
+            io::ErrorKind::NotFound => {
+                let installer = if cfg!(target_os = "macos") { "brew" } else { "apt" };
+                io::Error::other(format!("this needs skopeo on this machine: {installer} install skopeo"))
+            }
             kind => io::Error::new(kind, message(&error.to_string())),
         })
     }
@@ -274,7 +277,7 @@ impl Reference {
             tell(format_args!("warning: {error}; trying again"));
             std::thread::sleep(Duration::from_secs(seconds));
         }
-        wanted.iter().map(|hash| File::open(blobs.join(hash)).map(Held)).collect()
+        wanted.iter().map(|hash| Held::rescue(&blobs.join(hash))).collect()
     }
 
     /// Reads an image of this machine. Returns it with all its layers.
@@ -284,7 +287,7 @@ impl Reference {
         self.skopeo("copy", &["--quiet", &self.name, &format!("dir:{}", dir.display())], COPY_TIMEOUT)?;
         let manifest: Manifest = parse(&fs::read(dir.join("manifest.json"))?)?;
         let layers: Vec<String> = manifest.layers.iter().map(|it| hash_of(&it.digest)).collect::<io::Result<_>>()?;
-        let files = layers.iter().map(|hash| File::open(dir.join(hash)).map(Held)).collect::<io::Result<_>>()?;
+        let files = layers.iter().map(|hash| Held::rescue(&dir.join(hash))).collect::<io::Result<_>>()?;
         let config = parse(&fs::read(dir.join(hash_of(&manifest.config.digest)?))?)?;
         let own = format!("sha256:{}", digest(&dir.join("manifest.json"))?.0);
         Ok((Description { digest: own, layers, config }, files))

@@ -11,8 +11,9 @@ use std::sync::OnceLock;
 use cairn_model::consensus::LOG_FILE;
 use cairn_model::error::{Context, Fault};
 use cairn_model::io::{Backend, Disk};
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use redb::backends::FileBackend;
+
+use super::platform;
 
 /// The lock file that gives one process ownership of the directory.
 const LOCK: &str = "lock";
@@ -134,7 +135,7 @@ impl Disk for DataDir {
         // After an earlier process's failed write, the page cache may hold data that never reached the device, and no
         // later sync reports that. Drop the cache so that reads come from the device.
         file.sync_all().map_err(at(&path))?;
-        posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).map_err(|error| at(&path)(error.into()))?;
+        platform::drop_cache(&file, 0, 0).map_err(at(&path))?;
         let backend = FileBackend::new(file).map_err(|error| at(&path)(io::Error::other(error)))?;
         Ok(Backend(Box::new(backend), self.lock.clone()))
     }
@@ -174,9 +175,7 @@ impl Disk for DataDir {
     fn reserve(&self, name: &str, bytes: u64) -> io::Result<()> {
         let path = self.path(name);
         let file = writable().truncate(true).open(&path).map_err(at(&path))?;
-        let len = i64::try_from(bytes).map_err(io::Error::other)?;
-        let taken = nix::fcntl::posix_fallocate(&file, 0, len).map_err(io::Error::from);
-        taken.and_then(|()| file.sync_all()).map_err(|error| {
+        platform::allocate(&file, bytes).and_then(|()| file.sync_all()).map_err(|error| {
             let _ = fs::remove_file(&path);
             at(&path)(error)
         })?;

@@ -8,7 +8,12 @@ pub mod bundle;
 pub mod data_dir;
 pub mod encrypted;
 mod eviction;
+pub mod image;
 mod listings;
+pub mod microvm;
+#[cfg_attr(target_os = "linux", path = "platform/linux.rs")]
+#[cfg_attr(target_os = "macos", path = "platform/macos.rs")]
+mod platform;
 pub(crate) mod prepared;
 pub(crate) mod raw;
 pub(crate) mod removal;

@@ -146,7 +146,7 @@ impl PreparedDir {
             (recipe.make)(base, blobs, &new.join(CONTENT))?;
             fs::write(new.join(BYTES), measure(&new).to_string())?;
             // After a power cut an entry is complete or absent. One call is far cheaper than a sync of each file.
-            nix::unistd::syncfs(&dir)?;
+            super::platform::sync_file_system(&dir)?;
             fs::rename(&new, self.dir.join(key))
         };
         make().inspect_err(|_| drop(remove_all(&new)))

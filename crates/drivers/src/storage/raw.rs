@@ -51,6 +51,7 @@ pub(crate) fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
     static ZEROS: [u8; HOLE_BYTES] = [0; _];
     let from = File::open(from)?;
     let to = File::create(to)?;
+    #[cfg(target_os = "linux")]
     if rustix::fs::ioctl_ficlone(&to, &from).is_ok() {
         return Ok(());
     }

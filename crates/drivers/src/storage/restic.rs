@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cairn_model::features::RESTIC;
 use cairn_model::rules::task::cut;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 /// restic itself retries an unreachable repository for a quarter of an hour.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,6 +19,21 @@ const ERROR_BYTES_MAX: usize = 400;
 
 /// Makes the command for restic's name and arguments.
 pub type Launch<'a> = Box<dyn Fn(&[String]) -> Command + Send + 'a>;
+
+/// One backup, as a line of JSON in the output of a task of backups.
+#[derive(Serialize, Deserialize)]
+pub struct Listed {
+    /// The short id of restic's snapshot.
+    pub id: String,
+    /// When it was taken, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    /// The volume that it was taken of.
+    pub volume: String,
+    /// "schedule", "update" or "manual".
+    pub cause: String,
+    /// The bytes of data in its files.
+    pub bytes: u64,
+}
 
 /// One repository.
 pub struct Restic<'a> {

@@ -2,22 +2,21 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
+use super::platform;
 
 /// Direct I/O needs its offset, length and buffer aligned to the device's blocks.
 const ALIGNMENT: usize = 4096;
 
 /// Reads up to `bytes` bytes at `offset`. The result is shorter only at the end of the file.
 pub(super) fn read(path: &Path, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
-    let direct = File::options().read(true).custom_flags(OFlag::O_DIRECT.bits()).open(path);
-    match direct.and_then(|file| read_aligned(&file, offset, bytes)) {
+    match platform::open_direct(path).and_then(|file| read_aligned(&file, offset, bytes)) {
         // The file system has no direct I/O. Dropping the range from the cache does nearly as well.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
             let file = File::open(path)?;
-            let _ = posix_fadvise(&file, offset.cast_signed(), bytes as i64, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+            let _ = platform::drop_cache(&file, offset, bytes as u64);
             read_aligned(&file, offset, bytes)
         }
         read => read,

@@ -38,9 +38,11 @@ use super::listings::Listings;
 use super::raw::{RAW_DISK, RawVolume, is_snapshot_file};
 use super::sizes::Sizes;
 use super::tree::{Layout, source, target};
-use crate::driver::qemu::image;
+use crate::storage::image;
 use crate::storage::removal::remove_all;
 
+/// The worker's id of root in an untrusted container. It is a stored format: volumes have it.
+pub const SHIFT: u32 = 0x7FFD_0000;
 /// The disk of a virtual machine, in its volume.
 pub const DISK: &str = "disk.qcow2";
 /// The directories of a service's instance, in its volume.
@@ -348,7 +350,7 @@ fn read_checkpoint(partial: &Path) -> Checkpoint {
 
 /// A service's volume may have millions of files, so this syncs its whole file system.
 pub(crate) fn sync_tree(dir: &Path) -> io::Result<()> {
-    Ok(rustix::fs::syncfs(File::open(dir)?)?)
+    super::platform::sync_file_system(&File::open(dir)?)
 }
 
 /// Syncs a partial copy, and then records how far it is.

@@ -8,8 +8,6 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
-use nix::sys::memfd::{MFdFlags, memfd_create};
-use nix::sys::prctl;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, getppid};
 use tokio::signal::unix::{SignalKind, signal};
@@ -18,9 +16,10 @@ use tokio::task::JoinHandle;
 use crate::own_binary;
 use crate::terminal::stderr;
 
-/// Execs `command`, which is killed when `parent` dies. Returns an exit status only on failure.
+/// Execs `command`, which Linux kills when `parent` dies. Returns an exit status only on failure.
 pub fn become_program(parent: i32, command: &[String]) -> i32 {
-    let _ = prctl::set_pdeathsig(Signal::SIGKILL);
+    #[cfg(target_os = "linux")]
+    let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
     // The parent may have died before the death signal was set.
     if getppid().as_raw() != parent {
         return 1;
@@ -73,8 +72,16 @@ pub fn output_within(command: &mut Command, timeout: Duration) -> io::Result<Vec
 }
 
 /// A file that is never written to a disk.
+#[cfg(target_os = "linux")]
 pub fn memory_file() -> io::Result<File> {
+    use nix::sys::memfd::{MFdFlags, memfd_create};
     Ok(memfd_create("cairn", MFdFlags::MFD_CLOEXEC)?.into())
+}
+
+/// A file without a name. Only Linux can keep it off the disk.
+#[cfg(not(target_os = "linux"))]
+pub fn memory_file() -> io::Result<File> {
+    tempfile::tempfile()
 }
 
 /// A running program.
@@ -102,7 +109,16 @@ impl Child {
         // A separate process group lets signals reach the child's descendants too.
         let mut child = binary.envs(environment).process_group(0).spawn()?;
         let pid = Pid::from_raw(i32::try_from(child.id()).map_err(io::Error::other)?);
-        Ok(Self { pid, ended: tokio::task::spawn_blocking(move || child.wait()) })
+        let guard =
+            cfg!(target_os = "macos").then(|| start_guard(pid)).transpose().inspect_err(|_| drop(child.kill()))?;
+        let wait = move || {
+            let status = child.wait();
+            if let Some(mut guard) = guard {
+                guard.kill().and_then(|()| guard.wait())?;
+            }
+            status
+        };
+        Ok(Self { pid, ended: tokio::task::spawn_blocking(wait) })
     }
 
     /// Waits for the child and returns its exit status, or 128 plus the signal number, as shells do.
@@ -124,5 +140,26 @@ impl Child {
     /// Sends SIGKILL to the child's process group. Returns false if that is denied because it runs as another user.
     pub fn kill(&self) -> bool {
         killpg(self.pid, Signal::SIGKILL) != Err(Errno::EPERM)
+    }
+}
+
+/// Takes the place of the parent-death signal: a shell that kills `pid` when its pipe from this process closes.
+fn start_guard(pid: Pid) -> io::Result<std::process::Child> {
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", &format!("read -r line; kill -KILL {pid}")]).process_group(0);
+    shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guard_kills_its_program_when_its_pipe_closes() {
+        let mut program = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let mut guard = start_guard(Pid::from_raw(program.id().cast_signed())).unwrap();
+        // `wait` closes the pipe first.
+        guard.wait().unwrap();
+        assert_eq!(program.wait().unwrap().signal(), Some(Signal::SIGKILL as i32));
     }
 }

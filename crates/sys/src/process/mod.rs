@@ -1,6 +1,7 @@
 //! This process: its runtime, limits, signals, threads and children.
 
 pub mod child;
+#[cfg(target_os = "linux")]
 pub mod notify;
 pub mod signals;
 pub(crate) mod spawn;
@@ -27,8 +28,10 @@ pub fn cores() -> usize {
 /// Raises the soft limit on file descriptors to the hard limit.
 pub fn raise_file_limit() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
-    let raised =
-        getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
+    // The hard limit of macOS may be infinite, and its setrlimit(2) refuses more than `OPEN_MAX`.
+    let most = if cfg!(target_os = "macos") { 10_240 } else { u64::MAX };
+    let raised = getrlimit(Resource::RLIMIT_NOFILE)
+        .and_then(|(soft, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard.min(most).max(soft), hard));
     if let Err(error) = raised {
         tracing::warn!(%error, "failed to raise the open file limit");
     }
@@ -45,15 +48,35 @@ pub fn end_on_panic() {
 
 /// This machine's hostname, for display.
 pub fn host_name() -> String {
-    let found = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let found = if cfg!(target_os = "linux") {
+        std::fs::read("/proc/sys/kernel/hostname")
+    } else {
+        std::process::Command::new("/bin/hostname").output().map(|output| output.stdout)
+    };
+    let found = String::from_utf8(found.unwrap_or_default()).unwrap_or_default();
     let found = found.trim();
     if found.is_empty() { "an unnamed machine".into() } else { found.into() }
 }
 
-/// The path of this process's executable, valid even if the file was replaced or deleted.
+/// The path of this process's executable. On Linux it is valid even if the file was replaced or deleted.
 pub fn own_binary() -> PathBuf {
     let here = std::env::current_exe().ok().filter(|path| path.exists());
     here.unwrap_or_else(|| "/proc/self/exe".into())
+}
+
+/// Looks for a program in `PATH`.
+pub fn find_program(name: &str) -> Option<PathBuf> {
+    let paths = std::env::var_os("PATH").unwrap_or_default();
+    std::path::absolute(std::env::split_paths(&paths).map(|dir| dir.join(name)).find(|path| path.is_file())?).ok()
+}
+
+/// This machine's architecture, as OCI names it.
+pub fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
 }
 
 /// Ends the process at once.
@@ -62,6 +85,7 @@ pub fn exit(code: i32) -> ! {
 }
 
 /// If this process runs as root, gives that up for the user and group that own a file.
+#[cfg(target_os = "linux")]
 pub fn become_owner_of(path: &std::path::Path) -> std::io::Result<()> {
     use std::os::unix::fs::MetadataExt;
 

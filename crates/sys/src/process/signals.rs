@@ -54,6 +54,11 @@ pub async fn stop_signal() -> std::io::Result<()> {
 
 /// Whether the signal is ignored, a disposition inherited from the parent.
 fn is_ignored(signal: Signal) -> bool {
+    if cfg!(target_os = "macos") {
+        // There is no `/proc`. A shell inherits the disposition, so it survives the signal only if that is ignored.
+        let script = format!("kill -{} $$", signal as i32);
+        return std::process::Command::new("/bin/sh").args(["-c", &script]).status().is_ok_and(|it| it.success());
+    }
     signal_mask("SigIgn:") >> (signal as i32 - 1) & 1 == 1
 }
 

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use cairn_drivers::driver::backup::Listed;
+use cairn_drivers::storage::restic::Listed;
 use cairn_jobs::worker::WorkerName;
 use cairn_model::features::RESTIC;
 use cairn_model::proto::v1::{

@@ -22,9 +22,9 @@ use serde::{Deserialize, Serialize};
 
 use super::report;
 use crate::attempt::capture::Request;
-use crate::driver::qemu::image::Disk;
 use crate::shim::capture::Source;
 use crate::storage::blobs::check_space;
+use crate::storage::image::Disk;
 use crate::storage::raw::RAW_DISK;
 use crate::storage::removal::remove_all;
 use crate::storage::tree::mirror::copy_file;

@@ -21,31 +21,15 @@ use cairn_model::features::RESTIC;
 use cairn_model::io::LaunchRequest;
 use cairn_model::limits::BACKUPS_LISTED_MAX;
 use cairn_model::proto::v1::{BackupVerb, BackupWork, TaskOptions};
-use serde::{Deserialize, Serialize};
 
 use super::{Attempt, Configured, Driver, Machine, find_program};
 use crate::attempt::Staging;
 use crate::shim::child;
-use crate::storage::restic::{Restic, Snapshot};
+use crate::storage::restic::{Listed, Restic, Snapshot};
 
 const ARCHIVE: &str = "volume.tar";
 const TAG: &str = "cairn-volume";
 const PROGRESS_PERIOD: Duration = Duration::from_secs(5);
-
-/// One backup, as a line of JSON.
-#[derive(Serialize, Deserialize)]
-pub struct Listed {
-    /// The short id of restic's snapshot.
-    pub id: String,
-    /// When it was taken, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
-    /// The volume that it was taken of.
-    pub volume: String,
-    /// "schedule", "update" or "manual".
-    pub cause: String,
-    /// The bytes of data in its files.
-    pub bytes: u64,
-}
 
 impl Listed {
     fn of(snapshot: &Snapshot) -> Self {

@@ -10,10 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::launcher::users::HAS_ALL_IDS;
 use crate::storage::archive::invalid;
 use crate::storage::archive::tree::resolve;
+pub(super) use crate::storage::volumes::SHIFT;
 
-/// The worker's id of root in an untrusted container. It is a stored format: volumes have it.
-pub const SHIFT: u32 = 0x7FFD_0000;
-/// The ids that such a container has.
+/// The ids that an untrusted container has, from [`SHIFT`] on.
 pub(super) const SHIFTED_IDS: u32 = 1 << 16;
 /// Owns the files whose owner has no id.
 const NOBODY: u32 = 65_534;

@@ -33,10 +33,10 @@ use std::{fs, io};
 use cairn_model::io::LaunchRequest;
 use cairn_model::proto::v1::{File, TaskOptions};
 use cairn_model::rules::package::{CONTAINER, platform};
+use cairn_sys::process::architecture;
 use cairn_sys::process::child::output_within;
 use serde::{Deserialize, Serialize};
 
-pub use self::ids::SHIFT;
 use self::ids::{Account, Ids};
 pub(crate) use self::mounts::open_host_path;
 use self::network::Network;
@@ -122,15 +122,6 @@ struct Plan {
     scratch: PathBuf,
     shares: Vec<Share>,
     cgroup: Option<PathBuf>,
-}
-
-/// This machine's architecture, as OCI names it.
-pub fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
 }
 
 /// The command that runs one of the [`stages`].

@@ -11,7 +11,7 @@
 
 mod api;
 mod control;
-pub mod files;
+mod files;
 mod keeper;
 
 use std::io;
@@ -31,23 +31,11 @@ use serde::{Deserialize, Serialize};
 use self::control::Control;
 use super::vm::kvm;
 use super::{Attempt, Configured, Driver, Hypervisor, Machine, find_program, vm};
+use crate::storage::microvm::{self, FirecrackerConfig};
 
 /// The first version whose API takes an interface's MTU.
 const VERSION_MIN: (u32, u32) = (1, 16);
 const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A worker's files for Firecracker: the table `[firecracker]` of its configuration.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table with binary_path, kernel_path or rootfs_path")]
-#[non_exhaustive]
-pub struct FirecrackerConfig {
-    /// The program; by default `firecracker` in `PATH`.
-    pub binary_path: Option<PathBuf>,
-    /// The uncompressed kernel of VMs that name none.
-    pub kernel_path: Option<PathBuf>,
-    /// The raw image that is copied for VMs that name no image, volume or initial ramdisk.
-    pub rootfs_path: Option<PathBuf>,
-}
 
 impl FirecrackerConfig {
     /// Checks the files, and makes their paths absolute.
@@ -61,8 +49,8 @@ impl FirecrackerConfig {
         };
         Ok(Self {
             binary_path: check("binary_path", self.binary_path, check_version)?,
-            kernel_path: check("kernel_path", self.kernel_path, files::check_kernel)?,
-            rootfs_path: check("rootfs_path", self.rootfs_path, |path| files::check_image(path, 0))?,
+            kernel_path: check("kernel_path", self.kernel_path, microvm::check_kernel)?,
+            rootfs_path: check("rootfs_path", self.rootfs_path, |path| microvm::check_image(path, 0))?,
         })
     }
 

@@ -6,9 +6,9 @@ use std::path::Path;
 use cairn_model::proto::v1::{Manifest, Revert};
 use cairn_model::rules::volume::manifest::INTERNAL_PREFIX;
 
-use super::image;
 use crate::driver::vm::Settings;
 use crate::driver::vm::volume::DiskFormat;
+use crate::storage::image;
 use crate::storage::raw::copy_sparse;
 use crate::storage::volumes::DISK;
 

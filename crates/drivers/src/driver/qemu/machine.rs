@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use cairn_model::rules::vm::EMULATOR;
 use serde::{Deserialize, Serialize};
 
-use crate::driver::find_program;
+use crate::find_program;
 use crate::storage::atomic::replace;
 
 /// The alias of the newest version of the machine type.

@@ -7,7 +7,6 @@ mod accelerator;
 mod arguments;
 mod disk;
 mod firewall;
-pub mod image;
 mod machine;
 mod mirror;
 mod qmp;
@@ -34,6 +33,7 @@ use super::vm::{
 };
 use super::{Attempt, Configured, Driver, Hypervisor, Machine, find_program};
 use crate::overlay::tap;
+use crate::storage::image;
 use crate::storage::volumes::{DISK, create_parent, read_manifest, store_manifest};
 
 /// The variable that gives the child the descriptor of the QMP socket.

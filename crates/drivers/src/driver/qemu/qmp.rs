@@ -8,7 +8,8 @@ use cairn_model::proto::v1::VolumeSnapshot;
 use cairn_worker::supervisor::vm::RunState;
 use serde_json::{Value, json};
 
-use super::{DISK_NODE, image};
+use super::DISK_NODE;
+use crate::storage::image;
 
 /// How long a reply may take: QEMU is silent while it writes the guest's memory.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(600);

@@ -11,6 +11,7 @@
 
 pub mod archive;
 pub mod local;
+#[cfg(target_os = "linux")]
 pub(crate) mod mirror;
 pub(crate) mod source;
 pub(crate) mod target;

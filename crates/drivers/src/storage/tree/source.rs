@@ -13,13 +13,11 @@ use cairn_model::limits::TREE_BYTES_MAX;
 use cairn_model::proto::v1::tree_entry::{Attribute, Extent, Kind};
 use cairn_model::proto::v1::{Tree, TreeEntry};
 use prost::Message as _;
-use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, SeekFrom, fgetxattr, flistxattr, openat2, readlinkat, seek,
-    statat,
-};
+use rustix::fs::{AtFlags, Dir, FileType, OFlags, SeekFrom, fgetxattr, flistxattr, readlinkat, seek, statat};
 use rustix::io::Errno;
 
 use super::{Layout, at, invalid, path_of, too_large};
+use crate::storage::platform;
 
 /// The most that Linux allows for an attribute's value, and for the list of a file's attributes.
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
@@ -27,7 +25,7 @@ const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 pub(super) fn open(root: &File, path: &[u8]) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let path = if path.is_empty() { b"." } else { path };
-    match openat2(root, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH) {
+    match platform::open_beneath(root, path, flags) {
         Err(Errno::NOSYS) => Err(invalid("reading a service's volume needs Linux 5.6 or later".into())),
         opened => Ok(opened.map_err(at(path))?.into()),
     }
@@ -84,7 +82,7 @@ impl Lister {
         let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(at(&path))?;
         let mut entry = TreeEntry {
             path: path.clone(),
-            mode: stat.st_mode & 0o7777,
+            mode: stat.st_mode as u32 & 0o7777,
             user: stat.st_uid,
             group: stat.st_gid,
             modified_s: stat.st_mtime as i64,
@@ -131,6 +129,10 @@ impl Lister {
     }
 
     fn attributes(&mut self, file: &File) -> Result<Vec<Attribute>, Errno> {
+        // A worker could not set attributes such as `com.apple.quarantine`.
+        if cfg!(target_os = "macos") {
+            return Ok(Vec::new());
+        }
         let names = match flistxattr(file, &mut self.buffer[..]) {
             Err(Errno::NOTSUP) => Vec::new(),
             listed => self.buffer[..listed?].to_vec(),

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use cairn_model::proto::v1::TreeEntry;
 use cairn_model::proto::v1::tree_entry::Kind;
-use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags, lsetxattr, mknodat, utimensat};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags, lsetxattr, utimensat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
@@ -55,7 +55,7 @@ pub(crate) fn finish(root: &Path, layout: &Layout, on_file: &mut dyn FnMut()) ->
             Kind::File => open(&path).and_then(|file| file.set_len(entry.bytes)),
             Kind::Symlink => symlink(path_of(&entry.target), &path),
             Kind::HardLink => fs::hard_link(root.join(path_of(&entry.target)), &path),
-            Kind::Fifo => mknodat(CWD, &path, FileType::Fifo, Mode::RUSR, 0).map_err(Into::into),
+            Kind::Fifo => nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRUSR).map_err(Into::into),
         })
         .map_err(at(&entry.path))?;
         on_file();

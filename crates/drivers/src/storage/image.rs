@@ -10,10 +10,10 @@ use cairn_model::proto::v1::VolumeSnapshot;
 use serde_json::Value;
 
 /// The program that works on images.
-pub(super) const TOOL: &str = "qemu-img";
+pub(crate) const TOOL: &str = "qemu-img";
 pub(crate) const SECTOR_BYTES: u64 = 512;
 /// The size of a disk that only holds snapshots.
-pub(super) const EMPTY_BYTES: u64 = 1 << 20;
+pub(crate) const EMPTY_BYTES: u64 = 1 << 20;
 /// The exit statuses of `qemu-img check` for an image with errors, and for one that only has leaked clusters.
 const CHECK_CORRUPT: i32 = 2;
 const CHECK_LEAKS: i32 = 3;
@@ -110,7 +110,7 @@ fn check(path: &Path) -> Result<Option<i32>, String> {
 }
 
 /// Like [`inspect`], but also refuses a damaged qcow2 image. QEMU would read the missing end of one as zeros.
-pub(super) fn verify(image: &Path) -> Result<Header, String> {
+pub(crate) fn verify(image: &Path) -> Result<Header, String> {
     let header = inspect(image)?;
     match header.format == "qcow2" && check(image)? == Some(CHECK_CORRUPT) {
         true => Err("the image is truncated or damaged; see: qemu-img check".into()),
@@ -125,7 +125,7 @@ impl Disk<'_> {
     }
 
     /// Creates the disk as a copy of an image, without its snapshots.
-    pub(super) fn convert(&self, image: &Path) -> Result<(), String> {
+    pub(crate) fn convert(&self, image: &Path) -> Result<(), String> {
         self.run(&["convert", "-f", verify(image)?.format, "-O", "qcow2", &image.to_string_lossy()], &[])
     }
 
@@ -140,12 +140,12 @@ impl Disk<'_> {
     }
 
     /// Creates a disk that only holds snapshots.
-    pub(super) fn create_empty(&self) -> Result<(), String> {
+    pub(crate) fn create_empty(&self) -> Result<(), String> {
         self.run(&["create", "-q", "-f", "qcow2"], &[&EMPTY_BYTES.to_string()])
     }
 
     /// Enlarges the disk to at least `bytes`.
-    pub(super) fn grow(&self, bytes: u64) -> Result<(), String> {
+    pub(crate) fn grow(&self, bytes: u64) -> Result<(), String> {
         if inspect(&self.path)?.bytes < bytes {
             self.run(&["resize", "-f", "qcow2"], &[&bytes.next_multiple_of(SECTOR_BYTES).to_string()])?;
         }
@@ -153,7 +153,7 @@ impl Disk<'_> {
     }
 
     /// Reverts the disk to the snapshot with an id, or else with that tag.
-    pub(super) fn revert(&self, id_or_tag: &str) -> Result<(), String> {
+    pub(crate) fn revert(&self, id_or_tag: &str) -> Result<(), String> {
         self.run(&["snapshot", "-a", id_or_tag], &[])
     }
 
@@ -217,7 +217,7 @@ pub(crate) fn snapshots(disk: &Path) -> Result<Vec<VolumeSnapshot>, String> {
 }
 
 /// The snapshots in QEMU's `ImageInfo`.
-pub(super) fn parse_snapshots(info: &Value) -> Vec<VolumeSnapshot> {
+pub(crate) fn parse_snapshots(info: &Value) -> Vec<VolumeSnapshot> {
     let number = |value: &Value| value.as_u64().unwrap_or(0);
     let parse = |entry: &Value| {
         Some(VolumeSnapshot {
