@@ -290,7 +290,7 @@ pub(crate) async fn schedule(server: Arc<Server>, overload: Overload) -> Result<
 }
 
 /// Proposes a command of the leader's own. One that fails is decided again later.
-async fn propose(server: &Server, command: v1::Command) {
+pub(crate) async fn propose(server: &Server, command: v1::Command) {
     let proposal = server.raft.propose(command.encode_to_vec().into(), false);
     let _ = server.io.clock.timeout(limits::REQUEST_TIMEOUT, proposal).await;
 }

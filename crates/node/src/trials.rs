@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use cairn_control::controller::Trial;
 use cairn_model::io::TaskHandle;
-use cairn_model::limits::{EXIT_MESSAGE_BYTES_MAX, REQUEST_TIMEOUT};
+use cairn_model::limits::EXIT_MESSAGE_BYTES_MAX;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::node_control::Verb;
 use cairn_model::proto::v1::{ReportTrial, SelectNodes, TrialResult};
+use cairn_model::rules::auth::ROOT;
+use cairn_model::rules::command;
 use cairn_model::rules::task::cut;
 use cairn_server::Server;
-use cairn_worker::Desired;
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
@@ -75,7 +76,7 @@ async fn run(server: &Arc<Server>, trial: &Trial) -> Result<(), String> {
         result.failures.extend(bounded(failures));
     }
     let report = ReportTrial { task: trial.task, token: trial.token, result: Some(result) };
-    drop(Desired::execute(&**server, Kind::ReportTrial(report), REQUEST_TIMEOUT).await);
+    crate::controllers::propose(server, command::plain(ROOT, Kind::ReportTrial(report))).await;
     Ok(())
 }
 
