@@ -104,7 +104,8 @@ pub(crate) enum Request {
 pub struct RaftHandle {
     requests: mpsc::Sender<Request>,
     frames: mpsc::Sender<Vec<Message>>,
-    snapshots: mpsc::Sender<SnapshotJob>,
+    /// Weak, because that thread holds the data directory, and a handle may outlive its manager.
+    snapshots: mpsc::WeakSender<SnapshotJob>,
     clock: Arc<dyn Clock>,
     shared: Arc<Shared>,
 }
@@ -223,7 +224,7 @@ impl RaftHandle {
     pub(crate) fn new(
         requests: mpsc::Sender<Request>,
         frames: mpsc::Sender<Vec<Message>>,
-        snapshots: mpsc::Sender<SnapshotJob>,
+        snapshots: mpsc::WeakSender<SnapshotJob>,
         clock: Arc<dyn Clock>,
         shared: Arc<Shared>,
     ) -> Self {
@@ -460,7 +461,8 @@ impl RaftHandle {
 
     /// Reads a chunk of the snapshot at `position` for a follower, and records that incarnation's progress.
     pub async fn snapshot_chunk(&self, whom: (NodeId, Incarnation), position: (Index, Term), number: u64) -> Chunk {
-        let chunk = snapshot::read(&self.snapshots, position, number).await;
+        let Some(jobs) = self.snapshots.upgrade() else { return Chunk::Gone };
+        let chunk = snapshot::read(&jobs, position, number).await;
         let more = match &chunk {
             Chunk::Data(_) => true,
             Chunk::End => false,
@@ -472,7 +474,7 @@ impl RaftHandle {
 
     /// Copies the current state. `None` if the job queue is full, the disk lacks space, or this member is stopping.
     pub async fn copy_state(&self) -> Option<Copied> {
-        snapshot::copy(&self.snapshots).await
+        snapshot::copy(&self.snapshots.upgrade()?).await
     }
 
     /// Rewrites the state online into a file without free pages, and returns the outcome. It continues even if the

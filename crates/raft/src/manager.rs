@@ -208,7 +208,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
     };
     manager.check_corruption()?;
     let inputs = Inputs { done, requests, frames, news, staged };
-    let handle = RaftHandle::new(requests_sender, frames_sender, snapshots, io.clock.clone(), shared);
+    let handle = RaftHandle::new(requests_sender, frames_sender, snapshots.downgrade(), io.clock.clone(), shared);
     let task = io.spawn.spawn(TASK, Box::pin(manager.run(inputs)));
     Ok((handle, incarnation, task))
 }
