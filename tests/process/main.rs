@@ -249,6 +249,11 @@ fn leadership_moves_on_request_and_a_removed_member_ends() {
     let at = |id: u64| nodes.iter().position(|node| node.status()["answered_by"] == id).unwrap();
     let last = nodes[at(6 - leader - next)].address.clone();
     fails(2, &["\"0\"", "from 1 to"], &["cluster", "--endpoints", &last, "transfer-leader", "0"]);
+    let frozen = &nodes[at(next)];
+    frozen.signal("-STOP");
+    let refused = run(&["cluster", "--endpoints", &last, "transfer-leader", &to]);
+    frozen.signal("-CONT");
+    assert!(text(&refused.stderr).contains("does not answer the leader"), "{refused:?}");
     let moved = run(&["cluster", "--endpoints", &last, "transfer-leader", &to]);
     assert_eq!(text(&moved.stdout), format!("member {to} leads\n"), "{}", text(&moved.stderr));
     until("all know the new leader", || nodes.iter().all(|node| node.status()["leader"] == next));

@@ -72,7 +72,7 @@ fn warn_of_expiry(io: &Io, warned: &mut Option<i64>) {
 }
 
 /// The round-trip time to a member in seconds; `None` unless that member answers.
-async fn round_trip(server: &Server, to: NodeId) -> Option<f64> {
+pub(crate) async fn round_trip(server: &Server, to: NodeId) -> Option<f64> {
     let clock = &server.io.clock;
     let mut client = ClusterClient::new(server.channel(&server.address_of(to).ok()??));
     let began = clock.now();

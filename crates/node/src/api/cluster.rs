@@ -521,6 +521,16 @@ impl v1::cluster_server::Cluster for ClusterService {
         if to == Some(self.0.identity.id) {
             return Ok(Response::new(TransferLeaderReply { leader: self.0.identity.id.0 }));
         }
+        // A frozen member would find the order to campaign when it wakes, and depose the leader long after this call.
+        if let Some(id) = to
+            && self.0.raft.status().voters.contains(&id)
+            && crate::observe::round_trip(&self.0, id).await.is_none()
+        {
+            return Err(Status::unavailable(format!("member {id} does not answer the leader; nothing is changed")));
+        }
+        if !self.0.leads() {
+            return Err(Status::unavailable("the leader has changed"));
+        }
         let chosen = self.0.raft.hand_over(to).await;
         let chosen = chosen.map_err(|_| match to {
             Some(id) => Status::failed_precondition(format!("member {id} is not an eligible voter")),
