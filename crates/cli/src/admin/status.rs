@@ -13,7 +13,7 @@ const SHOWN_MAX: usize = 10;
 
 pub(super) async fn run(client: &Client, checks: bool, output: Output) -> Result<i32, Failure> {
     // This also passes over endpoints that are silent.
-    let status = client.status().await?;
+    let status = client.status_of_majority().await?;
     if checks {
         return Ok(check(&client.overview(false).await?, output));
     }

@@ -81,8 +81,10 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
             ),
             true => "An election takes a few seconds. If this lasts, check their logs, their disks and the network between them.".into(),
             false => format!(
-                "Start those that are down. If a majority is lost for good, save what is left (cairn snapshot save \
-                 --serializable), and restore it: {RUNBOOKS}#lost-quorum"
+                "Ask the others too, because member {} may only be cut off from them. Start those that are down. If a \
+                 majority is lost for good, save what is left (cairn snapshot save --serializable), and restore it: \
+                 {RUNBOOKS}#lost-quorum",
+                status.id
             ),
         };
         let text = format!("No leader: {needed} of {} voters are needed, and {up} answer. {advice}", voters.len());

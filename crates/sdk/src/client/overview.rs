@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use cairn_model::proto::v1::Browse;
 use cairn_model::proto::v1::BrowseReply;
+use cairn_model::proto::v1::cluster_client::ClusterClient;
 use cairn_model::proto::v1::meters_client::MetersClient;
 use cairn_model::proto::v1::operator_client::OperatorClient;
 use cairn_model::proto::v1::{
-    ListWorkers, OverviewReply, OverviewRequest, ReadMeters, Worker, WorkerReading, query_reply, query_request,
+    ListWorkers, OverviewReply, OverviewRequest, ReadMeters, StatusReply, StatusRequest, Worker, WorkerReading,
+    query_reply, query_request,
 };
+use futures_util::future::select_ok;
 
 use super::{Client, ClientError};
 
@@ -25,6 +28,29 @@ impl Client {
             query_reply::Kind::Browse(reply) => Ok(reply),
             other => Err(super::unexpected(&other)),
         }
+    }
+
+    /// Like [`Client::status`], but prefers a member that knows a leader, also for later calls. To a member that is cut
+    /// off from the others, the cluster seems to have lost its quorum.
+    #[doc(hidden)]
+    pub async fn status_of_majority(&self) -> Result<StatusReply, ClientError> {
+        let first = self.status().await?;
+        if first.leader != 0 || self.endpoints.len() == 1 {
+            return Ok(first);
+        }
+        let asked = self.endpoints.iter().enumerate().map(|(at, (_, channel))| {
+            Box::pin(async move {
+                match ClusterClient::new(channel.clone()).status(StatusRequest::default()).await {
+                    Ok(reply) if reply.get_ref().leader != 0 => Ok((at, reply.into_inner())),
+                    _ => Err(()),
+                }
+            })
+        });
+        let Some(Ok(((at, status), _))) = self.within(Duration::from_secs(1), select_ok(asked)).await else {
+            return Ok(first);
+        };
+        self.lock().preferred = at;
+        Ok(status)
     }
 
     /// With `is_poll`, the answer may be a few seconds old.
