@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use cairn_model::ids::LeaseId;
+use cairn_sdk::client::ClientError;
 use clap::Subcommand;
 use serde_json::json;
 
 use crate::output::printable;
 use crate::units::ttl;
 use crate::{Connection, Failure, Output, output};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The commands for leases.
 #[derive(Subcommand)]
@@ -39,6 +42,9 @@ pub enum Lease {
         /// Renew the lease once and exit
         #[arg(long)]
         once: bool,
+        /// Keep trying while the cluster is away, which does not end a lease [default: fail after the time to live]
+        #[arg(long, conflicts_with = "once")]
+        until_expired: bool,
     },
     /// Show the remaining time of a lease
     #[command(after_help = "Example:\n  cairn lease ttl 4a1c --keys")]
@@ -71,8 +77,19 @@ impl Lease {
                 let row = [revision.to_string()];
                 output::told(connection.output, &document, &row, format_args!("lease {id} is revoked"));
             }
-            Self::KeepAlive { id, once } => loop {
-                let ttl = patient.keep_lease_alive(*id).await?;
+            Self::KeepAlive { id, once, until_expired } => loop {
+                let renewed = patient.keep_lease_alive(*id).await;
+                if let Err(error @ (ClientError::Unavailable(_) | ClientError::Unknown(_))) = &renewed {
+                    if *until_expired {
+                        tell!("warning: lease {id} is not renewed yet: {error}");
+                        client.pause(RETRY_PAUSE).await;
+                        continue;
+                    }
+                    if !once {
+                        tell!("warning: a lease outlasts an outage of the cluster; to wait, add --until-expired");
+                    }
+                }
+                let ttl = renewed?;
                 let seconds = ttl.as_secs();
                 match connection.output {
                     Output::Json => say!("{}", json!({ "lease": id.to_string(), "ttl": seconds })),
@@ -83,7 +100,7 @@ impl Lease {
                     break;
                 }
                 client.pause(ttl / 3).await;
-                // The command fails only when the lease has expired, however long no member answers.
+                // After that time the lease may have expired.
                 patient = client.with_timeout(ttl * 2 / 3);
             },
             Self::Ttl { id, keys } => {

@@ -27,7 +27,7 @@ pub struct LockCommand {
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: String,
     /// Time to live of the lock's lease: how long the lock stays held after this machine fails. Seconds, or a duration
-    /// such as 5m; at least 2
+    /// such as 5m; at least 2, and below 5 a failover of the cluster can end it
     #[arg(long, default_value = "10", value_parser = ttl(LEASE_TTL_MIN))]
     ttl: Duration,
     /// Command to run while holding the lock, with its arguments
@@ -48,7 +48,7 @@ pub struct ElectCommand {
     #[arg(long, conflicts_with = "value")]
     listen: bool,
     /// Time to live of the leader's lease: how long leadership lasts after this machine fails. Seconds, or a duration
-    /// such as 5m; at least 2
+    /// such as 5m; at least 2, and below 5 a failover of the cluster can end it
     #[arg(long, default_value = "10", value_parser = ttl(LEASE_TTL_MIN))]
     ttl: Duration,
 }
