@@ -117,10 +117,10 @@ fn an_apply_asks_once_for_a_tag_and_ignores_a_new_index() {
     add("c");
     assert_eq!(apply(" --pull missing"), (1, 0));
     assert_eq!(apply("").0, 3);
-    for (build, changes) in [(3, 1), (4, 0)] {
+    for build in [3, 4] {
         let pinned = image.replace("web:1", &format!("web@sha256:{}", push_index(build)));
         apply::write(cluster, "jobs/a", &format!("run = '@yearly'\n{pinned}"));
-        assert_eq!(apply("").0, changes);
+        assert_eq!(apply("").0, 0);
     }
 }
 

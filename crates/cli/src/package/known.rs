@@ -57,9 +57,9 @@ pub(super) async fn by_digest(
     digest: &str,
     architecture: &str,
 ) -> Result<Option<(Description, Vec<File>)>, Failure> {
-    let repository = |name: &str| name.rsplit('/').next().and_then(|it| it.split([':', '@']).next()).map(String::from);
+    let short = |name: &str| name.rsplit('/').next().and_then(|it| it.split([':', '@']).next()).map(String::from);
     for newest in job::all(&own_namespace(client)).await.unwrap_or_default().into_iter().flat_map(|it| it.spec) {
-        let is_related = images(&newest).any(|it| it.digest == digest || repository(&it.name) == repository(name));
+        let is_related = images(&newest).any(|it| it.digest == digest || short(&it.name) == short(name));
         let versions = if is_related { client.get_job(&newest.name).await?.versions } else { Vec::new() };
         for spec in versions.iter().rev().flat_map(|version| &version.spec) {
             let image = images(spec).find(|it| it.digest == digest && it.architecture == architecture);
@@ -77,8 +77,9 @@ pub(super) async fn by_digest(
     Ok(None)
 }
 
-/// Gives an image the digest that the stored job has for the same content. The digest of an index changes with every
-/// attestation. A file may name that, and earlier versions of Cairn recorded it for a tag.
+/// Gives an image the tag and the digest that the stored job has for the same content. Pipelines tag every image with
+/// each commit. The digest of an index changes with every attestation; a file may name that, and earlier versions of
+/// Cairn recorded it for a tag.
 pub(crate) fn keep_digests(spec: &mut JobSpec, stored: &GetJobReply) {
     let stored = newest(stored);
     let parsed = |config: &ImageConfig| serde_json::to_value(serde_json::from_str::<Config>(&config.json).ok()?).ok();
@@ -86,12 +87,15 @@ pub(crate) fn keep_digests(spec: &mut JobSpec, stored: &GetJobReply) {
         let step = &spec.steps[at];
         let Some(before) = stored.steps.iter().find(|before| before.name == step.name) else { continue };
         let (Some(new), Some(old)) = (image_of(step), image_of(before)) else { continue };
-        let Some(new_config) = config(spec, &new.digest).filter(|_| new.digest != old.digest) else { continue };
+        let Some(new_config) = config(spec, &new.digest).filter(|_| new != old) else { continue };
         let kept = with_identity(step, old);
-        let has_same_content = (without_digest(new), &new.layers, &new.architecture)
-            == (without_digest(old), &old.layers, &old.architecture)
+        let has_same_content = (repository(new), &new.layers, &new.architecture)
+            == (repository(old), &old.layers, &old.architecture)
             && config(&stored, &old.digest).map_or(kept == *before, |old| parsed(old) == parsed(new_config));
         if has_same_content {
+            if new.name != old.name {
+                tell!("{} keeps its image {}, because {} has the same content", spec.name, old.name, new.name);
+            }
             let copy = ImageConfig { digest: old.digest.clone(), json: new_config.json.clone() };
             spec.steps[at] = kept;
             if config(spec, &copy.digest).is_none() {
@@ -107,8 +111,13 @@ fn image_of(step: &JobStep) -> Option<&Image> {
     step.options.as_ref()?.image()
 }
 
-fn without_digest(image: &Image) -> &str {
-    image.name.split_inclusive('@').next().unwrap_or_default()
+/// The name of an image in a registry, without its tag and its digest.
+fn repository(image: &Image) -> &str {
+    let name = image.name.split('@').next().unwrap_or_default();
+    match name.rsplit_once(':') {
+        Some((repository, tag)) if !tag.contains('/') && !registry::is_local(name) => repository,
+        _ => name,
+    }
 }
 
 fn with_identity(step: &JobStep, of: &Image) -> JobStep {

@@ -49,7 +49,7 @@ pub(super) async fn read(
     let earlier = READ.lock().expect("no code panics while it holds the images").get(&key).cloned();
     let read = match earlier {
         Some(read) => read,
-        None => Arc::new(read_registry(written, &key.1, client).await?),
+        None => read_registry(written, &key.1, client).await?,
     };
     READ.lock().expect("no code panics while it holds the images").insert(key, read.clone());
     // `READ` keeps the files open.
@@ -59,11 +59,13 @@ pub(super) async fn read(
     Ok((read.description.clone(), read.layers.clone()))
 }
 
-async fn read_registry(written: &ImageFile, architecture: &str, client: &Client) -> Result<Read, Failure> {
+async fn read_registry(written: &ImageFile, architecture: &str, client: &Client) -> Result<Arc<Read>, Failure> {
     let what = || format!("read the image {}", written.name);
     let in_cluster = async |digest: &str| {
         let found = known::by_digest(client, &written.name, digest, architecture).await?;
-        Ok::<_, Failure>(found.map(|(description, layers)| Read { description, layers, sources: Sources::new() }))
+        Ok::<_, Failure>(
+            found.map(|(description, layers)| Arc::new(Read { description, layers, sources: Sources::new() })),
+        )
     };
     let named = written.name.split_once('@').map(|(_, digest)| digest);
     if let Some(digest) = named
@@ -74,6 +76,9 @@ async fn read_registry(written: &ImageFile, architecture: &str, client: &Client)
     let reference = reference(written, architecture, client).await?;
     let resolved = reference.resolve().context(what)?;
     if named.is_none() {
+        if let Some(read) = read_under_another_tag(&resolved.manifest, architecture) {
+            return Ok(read);
+        }
         for digest in [&resolved.manifest].into_iter().chain(&resolved.index) {
             if let Some(read) = in_cluster(digest).await? {
                 return Ok(read);
@@ -98,7 +103,13 @@ async fn read_registry(written: &ImageFile, architecture: &str, client: &Client)
     if let Some(digest) = named {
         description.digest = digest.into();
     }
-    Ok(Read { description, layers, sources })
+    Ok(Arc::new(Read { description, layers, sources }))
+}
+
+fn read_under_another_tag(digest: &str, architecture: &str) -> Option<Arc<Read>> {
+    let all = READ.lock().expect("no code panics while it holds the images");
+    let (_, read) = all.iter().find(|((_, other), read)| other == architecture && read.description.digest == digest)?;
+    Some(read.clone())
 }
 
 /// Checks the layers that were `pulled`, and returns them in their order with the `files` of the others.
