@@ -60,6 +60,37 @@ fn a_commit_that_adds_a_namespace_still_stops_an_older_one() {
 }
 
 #[test]
+fn an_apply_does_not_undo_later_commands() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    let tagged = format!("env.TAG = '{{var:tag}}'\n{SERVICE}");
+    write(&cluster, "jobs/early", &tagged);
+    let gate = format!("until [ {{var:tag}} = 1 -o -e {} ]; do sleep 0.1; done", cluster.path("open"));
+    write(&cluster, "jobs/gate", &format!("needs = ['early']\ncommand = ['sh', '-c', '{gate}']"));
+    for name in ["fixed", "stopped", "scaled"] {
+        write(&cluster, &format!("jobs/{name}"), &format!("needs = ['gate']\ncount.initial = 1\n{tagged}"));
+    }
+    let apply = |tag: u32| format!("apply {} --var tag={tag}", cluster.path("jobs"));
+    root.does(&apply(1));
+    let output = std::thread::scope(|scope| {
+        let applying = scope.spawn(|| root.runs(&apply(2)));
+        until("the apply waits", || root.json("job status gate")["version"] == 2);
+        root.does(&format!("job run {} --var tag=hotfix", cluster.path("jobs/fixed.toml")));
+        for command in ["job stop stopped", "job stop early", "job scale scaled 2"] {
+            root.does(command);
+        }
+        fs::write(cluster.path("open"), "").unwrap();
+        applying.join().unwrap()
+    });
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(text(&output.stderr).contains("early has been stopped or changed"), "{output:?}");
+    for (job, tag) in [("fixed", "hotfix"), ("stopped", "1"), ("scaled", "2")] {
+        assert!(root.does(&format!("job export {job}")).contains(&format!("TAG = \"{tag}\"")), "{job}: {output:?}");
+    }
+    root.does(&apply(2));
+}
+
+#[test]
 fn repeating_an_apply_does_not_hide_a_failed_restart() {
     let cluster = Secured::start(&[]);
     write(&cluster, "jobs/db", &format!("ports = {{ sql = '{{var:port}}' }}\n{SERVICE}"));
@@ -112,12 +143,15 @@ fn pruning_spares_what_another_folder_uses() {
     write(&cluster, "base/db", &format!("ports = ['sql']\n{SERVICE}"));
     write(&cluster, "base/other", "command = ['true']");
     write(&cluster, "app/web", &format!("template.db.text = '{{{{ service(\"db\") }}}}'\n{SERVICE}"));
+    write(&cluster, "app/report", "run = '@yearly'\nneeds = ['db']\ncommand = ['true']");
     for folder in ["base", "app"] {
         cluster.root().does(&format!("apply {}", cluster.path(folder)));
     }
     fs::remove_file(cluster.path("base/db.toml")).unwrap();
     let prune = format!("apply {} --prune", cluster.path("base"));
-    cluster.root().is_refused(&prune, "still used by web");
+    cluster.root().is_refused(&prune, "still used by report, web");
+    write(&cluster, "app/report", "run = '@yearly'\ncommand = ['true']");
+    cluster.root().does(&format!("apply {}", cluster.path("app")));
     cluster.root().does("job stop web");
     cluster.root().does(&prune);
 }

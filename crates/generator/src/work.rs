@@ -275,7 +275,9 @@ pub(crate) fn change_deploy(it: &Source<'_, '_>) -> cairn_model::proto::v1::Chan
     let begin = BeginDeploy { namespace: it.text(&["default", "team"]), folder: it.text(&["a", "b"]), ..default() };
     let id = it.text(&["1", "2", "team:1"]);
     let end = cairn_model::rules::deploy::end(&id, DeployState::Succeeded, "");
-    ChangeDeploy { change: Some(it.pick(&[Change::Begin(begin), Change::Proceed(id), Change::End(end)])) }
+    let needs = cairn_model::proto::v1::JobNeeds { id: id.clone(), job: name(it), needs: vec![name(it)] };
+    let changes = [Change::Begin(begin), Change::Proceed(id), Change::End(end), Change::Needs(needs)];
+    ChangeDeploy { change: Some(it.pick(&changes)) }
 }
 
 pub(crate) fn allow_path(it: &Source<'_, '_>) -> AllowPath {

@@ -4,6 +4,7 @@ use cairn_model::limits::DEPLOYS_KEPT;
 use cairn_model::proto::v1::{self, Head, NamespacePermission, RunPhase};
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::deploy::parse_id;
+use cairn_model::rules::job::uses;
 use cairn_model::rules::kv::NoAnswer;
 use cairn_model::rules::namespace;
 use cairn_state::table::View;
@@ -44,7 +45,8 @@ impl Query for v1::ListDependents {
         let mut reply = v1::ListDependentsReply::default();
         for other in job::all(rows)?.into_iter().filter(|it| !it.stopped && !it.removed && it.name != self.job) {
             let specs = job::active_specs(rows, &other)?;
-            let Some(spec) = specs.iter().find(|spec| cairn_model::rules::job::uses(spec, &self.job)) else { continue };
+            let is_needed = other.needs.contains(&self.job);
+            let Some(spec) = specs.iter().find(|spec| is_needed || uses(spec, &self.job)) else { continue };
             let runs_once = spec.service.is_none() && spec.schedule.is_empty();
             if runs_once && job::get(rows, &other.name)?.runs.iter().all(|run| run.phase() != RunPhase::Running) {
                 continue;

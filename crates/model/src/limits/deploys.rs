@@ -4,6 +4,10 @@ use std::time::Duration;
 
 /// The deploys that each namespace keeps.
 pub const DEPLOYS_KEPT: u64 = 500;
+/// A folder's deploy that has not ended is kept until so many newer ones have begun.
+pub const OPEN_DEPLOYS_KEPT: u64 = 10 * DEPLOYS_KEPT;
+/// The jobs outside its folder that a job can keep from being pruned.
+pub const JOB_NEEDS_MAX: usize = 64;
 /// A deploy's note, in bytes.
 pub const DEPLOY_NOTE_BYTES_MAX: usize = 500;
 /// A deploy's result, in bytes. A longer one is cut.

@@ -3,10 +3,10 @@
 use super::namespace::{self, invalid};
 use super::{job, task};
 use crate::error::Reject;
-use crate::limits::{DEPLOY_NOTE_BYTES_MAX, DEPLOY_RESULT_BYTES_MAX, RECEIPT_KEY_BYTES};
+use crate::limits::{DEPLOY_NOTE_BYTES_MAX, DEPLOY_RESULT_BYTES_MAX, JOB_NEEDS_MAX, RECEIPT_KEY_BYTES};
 use crate::proto::v1::change_deploy::Change;
 use crate::proto::v1::command::Kind;
-use crate::proto::v1::{BeginDeploy, ChangeDeploy, Command, DeployState, EndDeploy};
+use crate::proto::v1::{BeginDeploy, ChangeDeploy, Command, DeployState, EndDeploy, JobNeeds};
 
 /// A folder's name, with its namespace.
 const FOLDER_BYTES_MAX: usize = 300;
@@ -59,6 +59,7 @@ pub fn namespace_of(request: &ChangeDeploy) -> &str {
     match &request.change {
         Some(Change::Begin(begin)) => &begin.namespace,
         Some(Change::Proceed(id) | Change::End(EndDeploy { id, .. })) => namespace::of(id),
+        Some(Change::Needs(needs)) => namespace::of(&needs.job),
         None => namespace::DEFAULT,
     }
 }
@@ -92,6 +93,15 @@ pub(super) fn check_change(request: &ChangeDeploy) -> Result<(), Reject> {
             }
         }
         Some(Change::Proceed(id)) => parse_id(id).map(drop),
+        Some(Change::Needs(JobNeeds { id, job, needs })) => {
+            if parse_id(id)?.0 != namespace::of(job) {
+                return invalid("job", format!("it is not in the namespace of deploy {id}"));
+            }
+            if needs.len() > JOB_NEEDS_MAX {
+                return invalid("needs", format!("{} jobs of other folders; at most {JOB_NEEDS_MAX}", needs.len()));
+            }
+            needs.iter().chain([job]).try_for_each(|name| job::check_name("job", namespace::check_prefix(name)?))
+        }
         Some(Change::End(end)) if !end.state().is_final() => invalid("state", "it is no result".into()),
         Some(Change::End(end)) => parse_id(&end.id).and(check_length("result", &end.result, DEPLOY_RESULT_BYTES_MAX)),
     }

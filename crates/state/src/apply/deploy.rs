@@ -9,16 +9,16 @@
 //! A deploy supersedes others only once its folder has passed the checks, so a broken commit does not stop a good one.
 
 use cairn_model::error::Fault;
-use cairn_model::limits::{DEPLOY_CHECK_MAX, DEPLOY_SILENCE_MAX, DEPLOY_WAIT_MAX, DEPLOYS_KEPT};
+use cairn_model::limits::{DEPLOY_CHECK_MAX, DEPLOY_SILENCE_MAX, DEPLOY_WAIT_MAX, DEPLOYS_KEPT, OPEN_DEPLOYS_KEPT};
 use cairn_model::proto::v1::change_deploy::Change;
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{BeginDeploy, ChangeDeploy, ChangeDeployReply, Deploy, DeployState, EndDeploy};
+use cairn_model::proto::v1::{BeginDeploy, ChangeDeploy, ChangeDeployReply, Deploy, DeployState, EndDeploy, JobNeeds};
 use cairn_model::rules::auth::principal;
 use cairn_model::rules::deploy::parse_id;
 use cairn_model::rules::namespace;
 use cairn_model::time::ClusterTime;
 
-use crate::apply::Apply;
+use crate::apply::{Apply, save};
 use crate::rows::{self, calendar};
 use crate::schema::{DEPLOY_COUNTS, DeployKey, ENDED_DEPLOYS, OPEN_DEPLOYS};
 use crate::wording::{Refusal, RefusalDetail};
@@ -28,24 +28,29 @@ pub(crate) fn change<'a>(
     user: &str,
     request: &'a ChangeDeploy,
 ) -> Result<Result<ChangeDeployReply, Refusal<'a>>, Fault> {
-    let (id, end) = match &request.change {
+    let id = match &request.change {
         Some(Change::Begin(request)) => {
             return begin(apply, user, request).map(|deploy| Ok(ChangeDeployReply { deploy: Some(deploy) }));
         }
-        Some(Change::Proceed(id)) => (&**id, None),
-        Some(Change::End(end)) => (&*end.id, Some(end)),
-        None => ("", None),
+        Some(Change::Proceed(id) | Change::End(EndDeploy { id, .. }) | Change::Needs(JobNeeds { id, .. })) => id,
+        None => "",
     };
     let (Ok((namespace, number)), Some(mut deploy)) = (parse_id(id), rows::deploy::find(&apply.rows, id)?) else {
         return Ok(Err(RefusalDetail::DeployNotFound { deploy: id }.into()));
     };
     let key = DeployKey { namespace, number };
-    match end {
+    match &request.change {
         _ if deploy.state().is_final() => {}
-        Some(EndDeploy { if_expired: true, .. }) if apply.head.cluster_time_ms < deploy.expires_ms => {}
-        Some(end) => finish(apply, key, &mut deploy, end.state(), end.result.clone())?,
-        None if deploy.folder.is_empty() => {}
-        None => proceed(apply, key, &mut deploy)?,
+        Some(Change::End(end)) if end.if_expired && apply.head.cluster_time_ms < deploy.expires_ms => {}
+        Some(Change::End(end)) => finish(apply, key, &mut deploy, end.state(), end.result.clone())?,
+        Some(Change::Proceed(_)) if !deploy.folder.is_empty() => proceed(apply, key, &mut deploy)?,
+        Some(Change::Needs(request)) if deploy.state() == DeployState::Running => {
+            if let Some(mut job) = rows::job::find(&apply.rows, &request.job)? {
+                job.needs.clone_from(&request.needs);
+                save::job(apply, &job)?;
+            }
+        }
+        Some(Change::Begin(_) | Change::Proceed(_) | Change::Needs(_)) | None => {}
     }
     Ok(Ok(ChangeDeployReply { deploy: Some(deploy) }))
 }
@@ -56,8 +61,16 @@ fn begin(apply: &mut Apply<'_>, user: &str, request: &BeginDeploy) -> Result<Dep
     DEPLOY_COUNTS.put(&mut apply.rows, namespace, &number)?;
     if number > DEPLOYS_KEPT {
         let oldest = DeployKey { namespace, number: number - DEPLOYS_KEPT };
-        OPEN_DEPLOYS.remove(&mut apply.rows, oldest)?;
+        // An `apply` can change jobs only while its deploy is stored.
+        if OPEN_DEPLOYS.get(&apply.rows, oldest)?.is_some_and(|deploy| deploy.folder.is_empty()) {
+            OPEN_DEPLOYS.remove(&mut apply.rows, oldest)?;
+        }
         ENDED_DEPLOYS.remove(&mut apply.rows, oldest)?;
+    }
+    if number > OPEN_DEPLOYS_KEPT {
+        let spared = DeployKey { namespace, number: number - OPEN_DEPLOYS_KEPT };
+        OPEN_DEPLOYS.remove(&mut apply.rows, spared)?;
+        ENDED_DEPLOYS.remove(&mut apply.rows, spared)?;
     }
     let (state, patience) = match request.change {
         Some(_) => (DeployState::Running, DEPLOY_WAIT_MAX),

@@ -1,6 +1,7 @@
 //! `cairn apply`: checks every job file of a folder against the cluster, and only then changes anything.
 
 pub(super) mod order;
+mod others;
 pub(super) mod plan;
 mod record;
 mod restarts;
@@ -163,6 +164,7 @@ impl Apply {
         // A job that has left the folder may be what another one is to replace.
         let unready = results.iter().find(|(_, result)| !is_ready(result)).map(|it| it.0.clone());
         let everywhere = client.in_namespace("");
+        let _ = unless(interruption.clone(), others::warn_of_changes(&everywhere, &plan.items, &results)).await;
         for (name, action) in &plan.pruned {
             let result = match &unready {
                 None => unless(interruption.clone(), prune(&everywhere, record, &plan, name, *action)).await,
@@ -196,7 +198,10 @@ fn summary(plan: &Plan, results: &Results, within: &str) -> String {
     let own = results.iter().filter(|(name, _)| namespace::of(name) == within);
     let failures = Vec::from_iter(own.filter_map(|(name, it)| Some(format!("{name}: {}", it.as_ref().err()?))));
     let changes = plan.rows().filter(|(name, action, _)| *action != Action::Keep && namespace::of(name) == within);
-    let changes = Vec::from_iter(changes.map(|(name, action, _)| format!("{} {name}", action.name())));
+    let changes = Vec::from_iter(changes.map(|(name, action, _)| match results[name] {
+        Ok(state) if state != Readiness::Ready => format!("{} {name} ({})", action.name(), state.name()),
+        _ => format!("{} {name}", action.name()),
+    }));
     if !failures.is_empty() {
         failures.join("; ")
     } else if results.values().any(Result::is_err) {
@@ -254,7 +259,14 @@ async fn deploy_all(
     let why = loop {
         for item in waiting.extract_if(.., |item| item.after.iter().all(|name| results.contains_key(name))) {
             let unready = item.after.iter().find(|name| !is_ready(&results[*name]));
-            running.push(async move { (item, deploy(client, record, item, unready).await) });
+            running.push(async move {
+                let result = deploy(client, record, item, unready).await;
+                let stored = item.at_start.job.as_ref().map_or(&[][..], |job| &job.needs);
+                if result.is_ok() && stored != item.outside_needs {
+                    record.store_needs(item.name(), &item.outside_needs).await;
+                }
+                (item, result)
+            });
         }
         let next = tokio::select! {
             biased;
@@ -311,10 +323,9 @@ async fn deploy(client: &Client, record: &Record, item: &Item, unready: Option<&
         },
         _ => {
             let mut spec = item.local.draft.spec.clone();
-            let replaces = match item.local.draft.keeps_count {
-                true => keep_count(&mut spec, &client.get_job(item.name()).await?),
-                false => item.version,
-            };
+            let now = client.get_job(item.name()).await?;
+            others::check_not_overtaken(record, item, &now).await?;
+            let replaces = if item.local.draft.keeps_count { keep_count(&mut spec, &now) } else { item.version };
             match super::deploy(client, spec, Some(replaces), Tracking::Within(record.id_for(item.name()))).await {
                 Err(Failure::Client(ClientError::Rejected(Reject::Conflict(_))))
                     if client.get_job(item.name()).await?.job.is_some_and(|job| job.version != replaces) =>

@@ -68,6 +68,10 @@ pub(super) struct Item {
     /// The version that it was compared with.
     pub(super) version: u64,
     changes: Vec<String>,
+    /// The jobs outside the folder that it needs.
+    pub(super) outside_needs: Vec<String>,
+    /// The job as it was when this apply began.
+    pub(super) at_start: JobSummary,
 }
 
 impl Item {
@@ -161,7 +165,10 @@ impl Plan {
                 errors.push(format!("the job {job} would be pruned, but is still used by {users}"));
             }
         }
+        let names = BTreeSet::from_iter(files.keys().cloned());
         for (name, (path, local)) in files {
+            let needs = BTreeSet::from_iter(local.draft.needs.iter().map(|need| order::named(&local.draft, need)));
+            let outside_needs = Vec::from_iter(needs.difference(&names).cloned());
             let missing =
                 local.draft.needs.iter().filter(|need| !remaining.contains(&order::named(&local.draft, need)));
             errors.extend(
@@ -172,7 +179,9 @@ impl Plan {
                 used.map(|(job, _)| format!("{}: it uses the job {job}, which would be pruned", path.display())),
             );
             match plan.compare(apply, &client.in_namespace(namespace::of(&name)), path.clone(), local).await {
-                Ok(item) => plan.items.push(Item { after: order.remove(&name).unwrap_or_default(), ..item }),
+                Ok(item) => {
+                    plan.items.push(Item { after: order.remove(&name).unwrap_or_default(), outside_needs, ..item })
+                }
                 Err(
                     failure @ Failure::Client(ClientError::Unavailable(_) | ClientError::Rejected(Reject::Auth(_))),
                 ) => return Err(failure),
@@ -204,7 +213,11 @@ impl Plan {
             return Ok(self);
         }
         let files = self.items.into_iter().map(|item| (item.name().into(), (item.path, item.local))).collect();
-        Self::new(apply, client, self.folder, files).await
+        let mut plan = Self::new(apply, client, self.folder, files).await?;
+        for item in &mut plan.items {
+            item.at_start = find(&self.before, item.name()).cloned().unwrap_or_default();
+        }
+        Ok(plan)
     }
 
     /// Names the live jobs that use one, apart from those that are pruned too or are `is_replaced`.
@@ -234,7 +247,7 @@ impl Plan {
 
     /// The healthy instances that a job had.
     pub(super) fn healthy_before(&self, name: &str) -> u32 {
-        self.before.iter().find(|it| it.job.as_ref().is_some_and(|job| job.name == name)).map_or(0, |it| it.healthy)
+        find(&self.before, name).map_or(0, |it| it.healthy)
     }
 
     async fn warn(&self, apply: &Apply, client: &Client, spec: &JobSpec) -> Result<(), Failure> {
@@ -335,6 +348,8 @@ impl Plan {
         }
         let changes = if action == Action::Update { changed_keys(&before, spec) } else { Vec::new() };
         Ok(Item {
+            at_start: find(&self.before, &spec.name).cloned().unwrap_or_default(),
+            outside_needs: Vec::new(),
             path,
             local,
             action,
@@ -351,9 +366,13 @@ impl Plan {
     }
 }
 
+fn find<'a>(jobs: &'a [JobSummary], name: &str) -> Option<&'a JobSummary> {
+    jobs.iter().find(|it| it.job.as_ref().is_some_and(|job| job.name == name))
+}
+
 pub(super) async fn folder(apply: &Apply, client: &Client) -> Result<String, Failure> {
     match client.check_format(format::FOLDERS).await {
-        Err(ClientError::Invalid(why)) if !apply.prune => {
+        Err(ClientError::Invalid(why)) if !apply.prune && client.is_before(format::FOLDERS).await? => {
             tell!("warning: a later --prune will not know these jobs: {why}");
             return Ok(String::new());
         }

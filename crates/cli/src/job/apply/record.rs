@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use cairn_jobs::deploy::result_text;
 use cairn_model::error::Reject;
+use cairn_model::limits::DEPLOYS_KEPT;
 use cairn_model::proto::v1::change_deploy::Change;
-use cairn_model::proto::v1::{BeginDeploy, Deploy, DeployState};
+use cairn_model::proto::v1::{BeginDeploy, Deploy, DeployState, JobNeeds, ListDeploys};
 use cairn_model::rules::{deploy, format, namespace};
 use cairn_sdk::client::{Client, ClientError};
 
@@ -72,6 +73,24 @@ impl Record {
             }
         }
         Ok(None)
+    }
+
+    /// The newest deploy that has given a job a new version since this apply began.
+    pub(super) async fn later_deploy_of(&self, job: &str) -> Result<Option<Deploy>, Failure> {
+        let Some(own) = self.ids.get(namespace::of(job)) else { return Ok(None) };
+        let list = ListDeploys { id: String::new(), limit: DEPLOYS_KEPT as u32 };
+        let deploys = self.client.in_namespace(namespace::of(job)).list_deploys(list).await?;
+        let mut later = deploys.into_iter().take_while(|deploy| deploy.id != *own);
+        Ok(later.find(|deploy| deploy.change.as_ref().is_some_and(|change| change.changed && change.job == job)))
+    }
+
+    /// Tells the cluster which jobs of other folders a job needs, so that their applies do not prune them.
+    pub(super) async fn store_needs(&self, job: &str, needs: &[String]) {
+        let Some(id) = self.ids.get(namespace::of(job)) else { return };
+        let request = JobNeeds { id: id.clone(), job: job.into(), needs: needs.into() };
+        if let Err(error) = self.client.change_deploy(Change::Needs(request)).await {
+            tell!("warning: the --prune of another folder may not know what {job} needs: {error}");
+        }
     }
 
     /// Keeps the deploys alive until the cluster has ended one, and says why it has.

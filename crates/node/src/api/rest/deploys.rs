@@ -256,6 +256,12 @@ impl Tracking {
                 request.call.server.io.clock.sleep(POLL).await;
             }
         }
+        // The leader would find the result only in its next round, when a later change may have hidden it.
+        if let Some((state, text)) = ended.as_ref().filter(|_| deploy.state() == DeployState::Running) {
+            let change = Some(Change::End(cairn_model::rules::deploy::end(&deploy.id, *state, text)));
+            let command = request.call.caller.command(Kind::ChangeDeploy(ChangeDeploy { change }));
+            let _ = request.call.execute_command(command).await;
+        }
         let status = match &ended {
             Some((DeployState::Succeeded, _)) => StatusCode::OK,
             Some((_, text)) => {
