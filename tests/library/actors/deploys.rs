@@ -300,3 +300,22 @@ fn no_actor_is_stopped_for_balance_while_an_alarm_would_refuse_its_activation() 
         }
     });
 }
+
+#[test]
+fn a_call_waits_for_a_kind_that_its_own_application_is_about_to_register() {
+    simulate([0], |sim| async move {
+        let shop = Application::new("shop", "1", |setup| async move {
+            setup.register_kind("cart", |_| async { Ok(Log::default().probe()) }, Options::new());
+            let early =
+                || Probe { on_start: vec![Do::Tell("cart/1".into(), Box::new(Do::Add(5)))], ..Log::default().probe() };
+            Ok(Supervisor::new("shop", Strategy::OneForOne).child(Child::new("early", early)))
+        });
+        let node = empty(&sim, "a").await;
+        let started = node.run(|system| async move {
+            system.add_application(shop)?;
+            system.start_application("shop").await
+        });
+        started.await.unwrap();
+        assert_eq!(ask(&node, "cart/1", Do::Add(0)).await, Ok(5));
+    });
+}

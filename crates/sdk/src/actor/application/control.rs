@@ -382,6 +382,9 @@ async fn start_one(core: &Arc<Core>, name: &str) -> Result<(), Error> {
     }
     checks.iter().try_for_each(|(check, _)| check_name("name of a check", check)).map_err(Error::invalid)?;
     let scope = Arc::new(scope);
+    // The tree takes calls before the kinds are registered, and may pass them on.
+    let names = kinds.iter().map(|(kind, _)| kind.clone()).collect();
+    let _expected = core.cluster.as_ref().map(|cluster| cluster.kinds.expect(names));
     let (number, root) = (core.number(), tree.start(core, Some(scope.clone())).await?);
     let results = run_checks(core, &checks).await;
     let watcher = watch(core.clone(), spec.clone(), (number, root.clone()), checks.clone());

@@ -96,7 +96,9 @@ fn may_return(Outbox { core, address, .. }: &Outbox) -> bool {
         ActorAddress::Global(name) => (Offer::Name, name),
         ActorAddress::Virtual { kind, .. } => (Offer::Kind, kind),
     };
-    core.cluster.as_ref().is_some_and(|it| it.directory.read(|cache| cache.may_return(core, offer, name)))
+    let Some(cluster) = &core.cluster else { return false };
+    offer == Offer::Kind && cluster.kinds.is_expected(name)
+        || cluster.directory.read(|cache| cache.may_return(core, offer, name))
 }
 
 /// The node to try. With `trusts_cache`, what this node knows suffices.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use cairn_model::backoff::Backoff;
@@ -115,10 +115,25 @@ impl Served {
 #[derive(Default)]
 pub(in crate::actor) struct Kinds {
     served: Mutex<BTreeMap<String, Arc<Served>>>,
+    /// Those of the application that is starting.
+    expected: Mutex<Weak<Vec<String>>>,
     failures: AtomicU64,
 }
 
 impl Kinds {
+    /// Has this node's calls wait for these kinds, until the result is dropped.
+    pub(in crate::actor) fn expect(&self, names: Vec<String>) -> Arc<Vec<String>> {
+        let names = Arc::new(names);
+        *lock(&self.expected) = Arc::downgrade(&names);
+        names
+    }
+
+    /// Whether this node is about to serve a kind, or does so already. Its copy of the directory lags behind that.
+    pub(in crate::actor) fn is_expected(&self, name: &str) -> bool {
+        let expected = lock(&self.expected).upgrade().unwrap_or_default();
+        expected.iter().any(|it| it == name) || self.get(name).is_some_and(|served| !served.is_withdrawn())
+    }
+
     /// Those that the node offers to others.
     pub(in crate::actor) fn names(&self) -> Vec<String> {
         lock(&self.served).iter().filter(|(_, served)| !served.is_withdrawn()).map(|(name, _)| name.clone()).collect()
