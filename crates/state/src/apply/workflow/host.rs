@@ -50,6 +50,11 @@ pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     place_avoiding(apply, run, 0)
 }
 
+/// Whether any host could take a run.
+pub(super) fn could_take(apply: &Apply<'_>, run: &Run) -> Result<bool, Fault> {
+    Ok(SERVED_VERSIONS.at(served_by(run).key()).get(&apply.rows)?.is_some_and(|row| row.hosts > 0))
+}
+
 /// Like [`place`], but suspects and the host `avoided` come last.
 pub(super) fn place_avoiding(apply: &mut Apply<'_>, run: &mut Run, avoided: u64) -> Result<(), Fault> {
     run.host = 0;

@@ -10,7 +10,7 @@ use cairn_model::rules::workflow::growth;
 use cairn_model::rules::workflow::object::OWN_TIMER;
 
 use super::run::{began_ms, clear_timers, set_timer, since};
-use super::{quarantine, record};
+use super::{host, quarantine, record};
 use crate::apply::Apply;
 use crate::apply::namespace::account::add;
 use crate::rows::namespace::account::{self, Delta, Growth};
@@ -55,7 +55,9 @@ pub(super) fn on_timer(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault
     let bytes = run.lacking_bytes;
     let namespace = account::namespace_of(&apply.rows, &run.workflow)?;
     let reserved = account::of_namespace(&apply.rows, &namespace)?.reserved_bytes;
-    if run.is_paused || check(apply, run, bytes, reserved)?.is_err() {
+    // A run without a host keeps no reservation.
+    let lacks_host = apply.has(format::RESERVED_SPACE) && !host::could_take(apply, run)?;
+    if run.is_paused || lacks_host || check(apply, run, bytes, reserved)?.is_err() {
         let pause_ms = (since(apply, run.waits_since_ms) / 4).clamp(RECHECK_MIN_MS, RECHECK_MAX_MS);
         return set_timer(apply, run, OWN_TIMER, pause_ms);
     }
