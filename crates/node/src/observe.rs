@@ -10,7 +10,7 @@ use cairn_model::io::FORWARDED;
 use cairn_model::io::{Channel, ChannelError, Io, TaskHandle};
 use cairn_model::limits::{CERTIFICATE_WARNING, NO_LEADER_PATIENCE, SAMPLE_PERIOD};
 use cairn_model::proto::v1::cluster_client::ClusterClient;
-use cairn_model::proto::v1::{HeardRequest, StatusRequest, Worker};
+use cairn_model::proto::v1::{StatusRequest, Worker};
 use cairn_raft::log::Identity;
 use cairn_server::Server;
 use cairn_worker::shipper::Shipper;
@@ -19,6 +19,7 @@ use futures_util::future::join_all;
 use tonic::Request;
 
 use crate::Node;
+use crate::api::round_trip;
 
 /// Samples traffic and round-trip times until the member stops.
 pub(crate) async fn sample(server: Arc<Server>) {
@@ -69,16 +70,6 @@ fn warn_of_expiry(io: &Io, warned: &mut Option<i64>) {
         Some(days_left) => tracing::warn!(days_left, "this member's certificate expires soon; replace its files"),
         None => {}
     }
-}
-
-/// The round-trip time to a member in seconds; `None` unless that member answers.
-pub(crate) async fn round_trip(server: &Server, to: NodeId) -> Option<f64> {
-    let clock = &server.io.clock;
-    let mut client = ClusterClient::new(server.channel(&server.address_of(to).ok()??));
-    let began = clock.now();
-    let call = client.heard(HeardRequest { id: server.identity.id.0, digest_index: 0 });
-    let reply = clock.timeout(SAMPLE_PERIOD / 4, call).await.ok()?.ok()?.into_inner();
-    ((reply.cluster_id, reply.id) == (server.identity.cluster.0, to.0)).then(|| clock.now().since(began).as_secs_f64())
 }
 
 /// Starts recording and exporting spans, if a collector is configured.

@@ -7,7 +7,7 @@ use cairn_model::headers;
 use cairn_model::ids::{Address, Index, LeaseId, NodeId};
 use cairn_model::io::FORWARDED;
 use cairn_model::io::{CREDENTIAL_INVALID, Channel};
-use cairn_model::limits::{AUDIT_TEXT_BYTES_MAX, MEMBERS_MAX, WORKERS_MAX};
+use cairn_model::limits::{AUDIT_TEXT_BYTES_MAX, MEMBERS_MAX, SAMPLE_PERIOD, WORKERS_MAX};
 use cairn_model::proto::v1::cluster_client::ClusterClient;
 use cairn_model::proto::v1::{
     self, ExpectReply, ExpectRequest, HeardReply, HeardRequest, JoinReply, JoinRequest, Member, MemberRole,
@@ -524,7 +524,7 @@ impl v1::cluster_server::Cluster for ClusterService {
         // A frozen member would find the order to campaign when it wakes, and depose the leader long after this call.
         if let Some(id) = to
             && self.0.raft.status().voters.contains(&id)
-            && crate::observe::round_trip(&self.0, id).await.is_none()
+            && round_trip(&self.0, id).await.is_none()
         {
             return Err(Status::unavailable(format!("member {id} does not answer the leader; nothing is changed")));
         }
@@ -544,4 +544,14 @@ impl v1::cluster_server::Cluster for ClusterService {
             }
         }
     }
+}
+
+/// The round-trip time to a member in seconds; `None` unless that member answers.
+pub(crate) async fn round_trip(server: &Server, to: NodeId) -> Option<f64> {
+    let clock = &server.io.clock;
+    let mut client = ClusterClient::new(server.channel(&server.address_of(to).ok()??));
+    let began = clock.now();
+    let call = client.heard(HeardRequest { id: server.identity.id.0, digest_index: 0 });
+    let reply = clock.timeout(SAMPLE_PERIOD / 4, call).await.ok()?.ok()?.into_inner();
+    ((reply.cluster_id, reply.id) == (server.identity.cluster.0, to.0)).then(|| clock.now().since(began).as_secs_f64())
 }

@@ -99,6 +99,7 @@ use cairn_worker::transfer::open_store;
 use tonic::service::Routes;
 
 pub use self::cluster::ClusterService;
+pub(crate) use self::cluster::round_trip;
 #[doc(hidden)]
 pub use self::etcd::gateway;
 pub use self::health::{Health, HealthService};
