@@ -87,7 +87,8 @@ pub async fn open(dir: impl AsRef<Path>) -> Result<Node, Fault> {
 /// Those of [`io`]; the directory for tasks cannot be created; the system is not Linux.
 pub fn io_with_tasks(dir: &Path, tls: Option<Tls>, binary: &Path) -> Result<Io, Fault> {
     let io = io(dir, tls)?;
-    let launcher = launcher(dir, LauncherSettings { binary: Some(binary.into()), ..LauncherSettings::default() })?;
+    let settings = LauncherSettings { binary: Some(binary.into()), ..LauncherSettings::default() };
+    let launcher = launcher_with(dir, settings)?.map_err(Fault::new)?;
     Ok(Io { launcher: Some(launcher), ..io })
 }
 
@@ -104,8 +105,16 @@ pub(crate) struct LauncherSettings {
 }
 
 /// The launcher of a node whose data directory is `dir`.
+pub(crate) fn launcher(dir: &Path) -> Result<Arc<dyn Launcher>, Fault> {
+    launcher_with(dir, LauncherSettings::default())?.map_err(Fault::new)
+}
+
+/// Like [`launcher`]. The inner error is that of a wrong setting.
 #[cfg(target_os = "linux")]
-pub(crate) fn launcher(dir: &Path, settings: LauncherSettings) -> Result<Arc<dyn Launcher>, Fault> {
+pub(crate) fn launcher_with(
+    dir: &Path,
+    settings: LauncherSettings,
+) -> Result<Result<Arc<dyn Launcher>, String>, Fault> {
     let mut shims = shims(dir)?;
     if let Some(binary) = settings.binary {
         shims = shims.with_binary(binary);
@@ -117,12 +126,15 @@ pub(crate) fn launcher(dir: &Path, settings: LauncherSettings) -> Result<Arc<dyn
         shims = shims.with_authority(file);
     }
     if let Some(user) = settings.task_user {
-        shims = shims.with_task_user(&user).map_err(|why| Fault::new(format!("task_user {user:?}: {why}")))?;
+        shims = match shims.with_task_user(&user) {
+            Ok(shims) => shims,
+            Err(why) => return Ok(Err(format!("task_user {user:?}: {why}"))),
+        };
     }
-    Ok(Arc::new(shims.with_firecracker(settings.firecracker).map_err(|why| Fault::new(why.to_string()))?))
+    Ok(shims.with_firecracker(settings.firecracker).map(|shims| Arc::new(shims) as _).map_err(|why| why.to_string()))
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn launcher(_: &Path, _: LauncherSettings) -> Result<Arc<dyn Launcher>, Fault> {
+pub(crate) fn launcher_with(_: &Path, _: LauncherSettings) -> Result<Result<Arc<dyn Launcher>, String>, Fault> {
     Err(Fault::new("running tasks, services and VMs needs Linux"))
 }

@@ -124,7 +124,12 @@ fn parse_arguments() -> Result<Parsed<Cli>, clap::Error> {
     for name in unknown {
         tell!("warning: {name} is the variable of no option, and is ignored; see: cairn start --help");
     }
-    let mut parsed = if words.is_empty() { parsed } else { parse([given, words].concat())? };
+    let mut parsed = if words.is_empty() {
+        parsed
+    } else {
+        parse([given, words].concat())
+            .inspect_err(|_| tell!("Some options come from variables that begin with CAIRN_START_."))?
+    };
     if let Command::Start(start) = &mut parsed.cli.command {
         start.off = off;
     }

@@ -178,7 +178,7 @@ async fn embed(embedded: &Embedded, firecracker: Option<FirecrackerConfig>, besi
             *path = beside.join(&path);
         }
         let settings = os::LauncherSettings { binary: Some(cairn), firecracker: config, ..Default::default() };
-        io.launcher = Some(os::launcher(&dir, settings).map_err(invalid)?);
+        io.launcher = Some(os::launcher_with(&dir, settings).map_err(invalid)?.map_err(Error::invalid)?);
     }
     NodeBuilder::new(io, listen).origin(origin).start().await.map_err(invalid)
 }

@@ -399,7 +399,7 @@ impl ClientCommand {
     /// Runs it, and returns the exit status. `needs` is printed after a denied permission.
     pub fn run(self, needs: &str) -> LocalBoxFuture<'_, Result<i32, Failure>> {
         Box::pin(async move {
-            match self {
+            let status = match self {
                 Self::Run { connection, spec } => run::run(&connection, &spec, needs).await,
                 Self::Task { connection, command } => command.run(&connection).await,
                 Self::Apply { apply, connection } => apply.run(&connection).await,
@@ -435,7 +435,9 @@ impl ClientCommand {
                 Self::Bench { connection, load } => load.run(&connection).await.map(|()| 0),
                 Self::Cluster { connection, command } => command.run(&connection).await,
                 Self::Debug { connection, command } => command.run(&connection).await.map(|()| 0),
-            }
+            };
+            crate::package::pull::discard_layers();
+            status
         })
     }
 }

@@ -122,7 +122,7 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
     let mut io = tokens.into_iter().fold(os::io(data_dir, tls)?, Io::with_tokens);
     let _reloading = options.reloads.then(|| reloader.start(&io));
     if options.has_launcher {
-        io.launcher = Some(launcher(data_dir, &options).map_err(Failure::usage)?);
+        io.launcher = Some(launcher(data_dir, &options)?);
     }
     warn_of_tasks(&options, has_token);
     let clock = io.clock.clone();
@@ -230,11 +230,11 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
     Ok(())
 }
 
-fn launcher(data_dir: &Path, options: &Options) -> Result<Arc<dyn Launcher>, Fault> {
+fn launcher(data_dir: &Path, options: &Options) -> Result<Arc<dyn Launcher>, Failure> {
     if options.role == Role::Server {
         // A server runs no tasks, but keeps blobs.
-        let launcher = os::launcher(data_dir, os::LauncherSettings::default())?;
-        check_no_tasks(&*launcher, data_dir)?;
+        let launcher = os::launcher(data_dir)?;
+        check_no_tasks(&*launcher, data_dir).map_err(Failure::usage)?;
         return Ok(launcher);
     }
     let settings = os::LauncherSettings {
@@ -244,7 +244,7 @@ fn launcher(data_dir: &Path, options: &Options) -> Result<Arc<dyn Launcher>, Fau
         task_user: options.task_user.clone(),
         firecracker: options.firecracker.clone(),
     };
-    os::launcher(data_dir, settings)
+    os::launcher_with(data_dir, settings)?.map_err(Failure::Usage)
 }
 
 fn program(data_dir: &Path, options: &Options) -> Result<Program, String> {

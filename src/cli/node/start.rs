@@ -135,7 +135,7 @@ impl Reset {
             return Err(Failure::Refused(format!("{dir} holds no node of a cluster; nothing has changed")));
         }
         let mut io = os::io(&self.data_dir, None)?;
-        let launcher = os::launcher(&self.data_dir, os::LauncherSettings::default())?;
+        let launcher = os::launcher(&self.data_dir)?;
         let volumes = launcher.volumes().len();
         io.launcher = Some(launcher);
         cairn_node::reset(&io).await?;

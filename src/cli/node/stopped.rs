@@ -38,7 +38,7 @@ impl RunWatchdog {
         let what = || "read the watchdog's orders".to_owned();
         let watchdog: Watchdog =
             serde_json::from_str(&cairn_sys::read_text(Path::new("-")).context(what)?).context(what)?;
-        watchdog.run(self.access.client_io()?, &*os::launcher(&self.data_dir, Default::default())?).await;
+        watchdog.run(self.access.client_io()?, &*os::launcher(&self.data_dir)?).await;
         Ok(())
     }
 }
@@ -95,7 +95,7 @@ impl StopTasks {
         // The node's user can write these files, so root must not follow what they say.
         #[cfg(target_os = "linux")]
         cairn_sys::process::become_owner_of(&data_dir).context(|| format!("become the owner of {dir}"))?;
-        let (launcher, what) = (os::launcher(&data_dir, Default::default())?, || format!("stop the tasks in {dir}"));
+        let (launcher, what) = (os::launcher(&data_dir)?, || format!("stop the tasks in {dir}"));
         let running = launcher.list().context(what)?.into_iter().filter(|found| found.exit.is_none());
         let mut left: Vec<_> = running.map(|found| found.token).collect();
         let count = left.len();

@@ -7,7 +7,7 @@ mod artifact;
 mod beside;
 mod image;
 pub(crate) mod known;
-mod pull;
+pub(crate) mod pull;
 pub(crate) mod wasm;
 
 use cairn_drivers::source::Held;

@@ -27,6 +27,11 @@ struct Read {
     sources: Sources,
 }
 
+/// Deletes the pulled layers. On macOS they have names, and would outlast the process.
+pub(crate) fn discard_layers() {
+    READ.lock().expect("no code panics while it holds the images").clear();
+}
+
 fn layer_name(hash: &str) -> String {
     format!("layer {hash:.12}")
 }

@@ -15,7 +15,7 @@ const NAMES_MAX: usize = 256;
 
 /// A directory above the open one.
 struct Level {
-    identity: (u64, u64),
+    identity: (rustix::fs::Dev, u64),
     /// Its subdirectories that are left. The last is being removed.
     names: Vec<CString>,
 }
@@ -66,7 +66,7 @@ fn enter(parent: impl AsFd, name: impl Arg + Copy) -> Result<OwnedFd, Errno> {
     Ok(dir)
 }
 
-fn identity(dir: &OwnedFd) -> Result<(u64, u64), Errno> {
+fn identity(dir: &OwnedFd) -> Result<(rustix::fs::Dev, u64), Errno> {
     fstat(dir).map(|stat| (stat.st_dev, stat.st_ino))
 }
 

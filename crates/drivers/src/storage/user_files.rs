@@ -152,8 +152,8 @@ pub fn remove(path: &Path) -> io::Result<()> {
 
 /// The free bytes of the file system that holds both directories, if one does.
 pub fn free_if_shared(one: &Path, other: &Path) -> Option<u64> {
-    let stat = nix::sys::statvfs::statvfs(one).ok()?;
-    (one.metadata().ok()?.dev() == other.metadata().ok()?.dev()).then(|| stat.blocks_available() * stat.fragment_size())
+    let stat = rustix::fs::statvfs(one).ok()?;
+    (one.metadata().ok()?.dev() == other.metadata().ok()?.dev()).then(|| stat.f_bavail * stat.f_frsize)
 }
 
 /// A file that is created atomically: written as `PATH.part`, then renamed.

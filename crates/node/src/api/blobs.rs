@@ -46,7 +46,8 @@ pub struct FilesService(pub Arc<Server>);
 
 impl FilesService {
     fn store(&self) -> Result<&BlobStore, Status> {
-        self.0.files.as_ref().ok_or_else(|| Status::unimplemented("this server stores no blobs"))
+        let why = "this server stores no blobs; programs and images need a node on Linux that can run tasks";
+        self.0.files.as_ref().ok_or_else(|| Status::unimplemented(why))
     }
 
     async fn has(&self, hash: &str) -> Result<bool, Status> {
