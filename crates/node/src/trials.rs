@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_control::controller::Trial;
+use cairn_model::ids::TaskId;
 use cairn_model::io::TaskHandle;
 use cairn_model::limits::EXIT_MESSAGE_BYTES_MAX;
 use cairn_model::proto::v1::command::Kind;
@@ -14,7 +15,9 @@ use cairn_model::rules::auth::ROOT;
 use cairn_model::rules::command;
 use cairn_model::rules::task::cut;
 use cairn_server::Server;
-use futures_util::future::join_all;
+use cairn_state::task;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use tokio::sync::oneshot;
 
 use crate::api::actors::{ActorsService, REPORT_TIMEOUT};
@@ -69,8 +72,12 @@ async fn run(server: &Arc<Server>, trial: &Trial) -> Result<(), String> {
     let bounded =
         |list: Vec<String>| list.into_iter().take(LISTED_MAX).map(|it| cut(&it, EXIT_MESSAGE_BYTES_MAX).into());
     let mut result = TrialResult::default();
-    for of_node in join_all(trial.nodes.iter().map(|node| try_node(server, node))).await {
-        let TrialResult { proven, unproven, failures } = of_node?;
+    // One failure decides, while another node may never answer.
+    let mut answers = FuturesUnordered::from_iter(trial.nodes.iter().map(|node| try_node(server, trial, node)));
+    while result.failures.is_empty()
+        && let Some(answer) = answers.next().await
+    {
+        let TrialResult { proven, unproven, failures } = answer?;
         result.proven.extend(bounded(proven));
         result.unproven.extend(bounded(unproven));
         result.failures.extend(bounded(failures));
@@ -80,24 +87,35 @@ async fn run(server: &Arc<Server>, trial: &Trial) -> Result<(), String> {
     Ok(())
 }
 
-async fn try_node(server: &Arc<Server>, name: &str) -> Result<TrialResult, String> {
+fn is_running(server: &Server, trial: &Trial) -> bool {
+    let found = server.reader.shared_view().and_then(|view| task::find(&view.1, TaskId(trial.task)));
+    found.ok().flatten().is_some_and(|task| task::current(&task).is_some_and(|attempt| attempt.token == trial.token))
+}
+
+async fn try_node(server: &Arc<Server>, trial: &Trial, name: &str) -> Result<TrialResult, String> {
     let clock = &server.io.clock;
     let actors = ActorsService::new(server.clone());
     let unproven = |why| Ok(TrialResult { unproven: vec![why], ..TrialResult::default() });
     let began = clock.now();
-    loop {
-        let is_late = clock.now().since(began) >= REACH_PATIENCE;
+    // The trial itself may hang or end a node. That is no pass, so the update runs into its deadline.
+    let mut has_begun = false;
+    while is_running(server, trial) {
+        let is_late = !has_begun && clock.now().since(began) >= REACH_PATIENCE;
         let targets = actors.known_targets().map_err(|status| status.message().to_owned())?;
         if let Some(target) = targets.into_iter().find(|(node, _)| node.name == name) {
             let report = Verb::Report(SelectNodes::default());
             match actors.control(target.clone(), report, clock.now() + REPORT_TIMEOUT).await {
                 Ok(reply) if reply.report.as_ref().is_some_and(|report| report.takes_trials) => {
-                    let reply = actors.control(target, Verb::Trial(true), clock.now() + TRIAL_TIMEOUT).await?;
-                    return reply.trial.ok_or_else(|| reply.failure.unwrap_or_default().text);
+                    has_begun = true;
+                    let reply = actors.control(target, Verb::Trial(true), clock.now() + TRIAL_TIMEOUT).await;
+                    match reply.and_then(|it| it.trial.ok_or_else(|| it.failure.unwrap_or_default().text)) {
+                        Ok(result) => return Ok(result),
+                        Err(why) => tracing::warn!(node = name, why, "the trial of an actor node has no result yet"),
+                    }
                 }
                 Ok(_) => return unproven(format!("node {name} is built with an SDK older than 0.5")),
                 // A node can register a kind only after a member has reached it.
-                Err(why) if !target.0.record.kinds.is_empty() => return Err(why),
+                Err(_) if !target.0.record.kinds.is_empty() => has_begun = true,
                 Err(why) if is_late => return unproven(format!("the leader cannot reach {why}")),
                 Err(_) => {}
             }
@@ -106,4 +124,5 @@ async fn try_node(server: &Arc<Server>, name: &str) -> Result<TrialResult, Strin
         }
         clock.sleep(PAUSE).await;
     }
+    Err("its attempt has ended".into())
 }

@@ -69,6 +69,8 @@ fn a_kind_that_saves_nothing_is_tried_with_an_active_actor() {
                 system.register_kind("cart", move |_| std::future::ready(Ok(probe()))).await
             };
             assert_eq!(sim.deploy(&mut nodes, slow).await.is_ok(), passes);
+            // The actor is still there for another try.
+            assert_eq!(sim.deploy(&mut nodes, slow).await.is_ok(), passes);
             assert_eq!(ask(&nodes[0], "cart/1", Do::Add(1)).await, Ok(1));
         });
     }
@@ -78,8 +80,9 @@ fn a_kind_that_saves_nothing_is_tried_with_an_active_actor() {
 fn a_state_that_no_version_reads_blocks_no_deploy() {
     simulate([0], |sim| async move {
         let mut nodes = [sim.node("a", |system| carts(system, 100)).await];
-        ask(&nodes[0], "cart/1", save(100)).await.unwrap();
-        ask(&nodes[0], "cart/2", save(1)).await.unwrap();
+        for (id, sum) in [100, 100, 100, 100, 1, 100].into_iter().enumerate() {
+            ask(&nodes[0], &format!("cart/{id}"), save(sum)).await.unwrap();
+        }
         sim.sleep(seconds(60)).await;
         sim.deploy(&mut nodes, |system| carts(system, 100)).await.unwrap();
     });
@@ -101,5 +104,50 @@ fn an_empty_kind_and_a_name_that_is_not_handed_over_are_unproven() {
         sim.sleep(seconds(1)).await;
         let reserved = sim.run(|client| async move { client.list("/cairn/actors/directory/next/").await }).await;
         assert_eq!(reserved.unwrap(), []);
+    });
+}
+
+#[test]
+fn a_state_that_the_new_version_has_written_proves_nothing() {
+    simulate([0], |sim| async move {
+        let old = sim.node("old", |system| carts(system, u64::MAX)).await;
+        ask(&old, "cart/old", save(100)).await.unwrap();
+        old.shutdown().await;
+        let new = sim.node("new", |system| carts(system, 100)).await;
+        for _ in 0..2 {
+            sim.sleep(seconds(60)).await;
+            ask(&new, "cart/fresh", save(1)).await.unwrap();
+        }
+        let result = new.run(|system| async move { system.trial().await }).await.unwrap();
+        assert!(result.failures[0].contains("cart/old"), "{result:?}");
+    });
+}
+
+#[test]
+fn singletons_that_stop_slowly_are_all_tried() {
+    struct Slow;
+    impl Actor for Slow {
+        type Message = ();
+        type Reply = ();
+
+        async fn handle(&mut self, (): (), _: &mut Context<Self>) -> Result<(), ActorError> {
+            Ok(())
+        }
+
+        async fn stopped(&mut self, _: &Exit, context: &mut Context<Self>) {
+            context.system().sleep(seconds(4)).await;
+        }
+    }
+    async fn six(system: System) -> Result<(), Error> {
+        let mut tree = Supervisor::new("shop", Strategy::OneForOne);
+        for name in ["a", "b", "c", "d", "e", "f"] {
+            tree = tree.child(Child::singleton(name, || Slow));
+        }
+        system.supervise(tree).await.map(drop)
+    }
+    simulate([0], |sim| async move {
+        let nodes = [sim.node("old", six).await, sim.node("new", six).await];
+        let result = nodes[1].run(|system| async move { system.trial().await }).await.unwrap();
+        assert_eq!(result.proven.len(), 6, "{result:?}");
     });
 }

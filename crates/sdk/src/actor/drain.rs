@@ -21,6 +21,7 @@ use super::cell::{AnyCell, Control};
 use super::cluster::{activation, group};
 use super::life::STOP_TIMEOUT;
 use super::remote::fence;
+use super::stuck::Awaited;
 use super::supervisor::is_supervisor;
 use super::system::Core;
 
@@ -102,8 +103,13 @@ pub(super) fn reap_stuck(core: &Arc<Core>, application: Option<String>) -> TaskH
             for cell in shared.cells() {
                 let control = cell.control();
                 let Some(since) = cell.busy_since().filter(|_| !cell.is_in_hook()) else { continue };
-                // An actor that waits for a stuck one goes on when that has ended, and can then stop in order.
-                let grace = if shared.stuck.awaited_by(control).is_some() { STALL } else { Duration::ZERO };
+                let grace = match shared.stuck.awaited_by(control) {
+                    // An ask has a timeout of its own, and its receiver may have more time to stop.
+                    Some(Awaited::Reply(_)) => continue,
+                    // It goes on when a stuck receiver has ended, and can then stop in order.
+                    Some(Awaited::Room(_)) => STALL,
+                    None => Duration::ZERO,
+                };
                 let timeout = control.stop_timeout().max(STOP_TIMEOUT);
                 let is_overdue = clock.now() >= since.max(began) + timeout + grace;
                 if is_overdue && control.is_running() && part.ends(control) && !is_supervisor(&*cell) {

@@ -235,8 +235,14 @@ impl<A: Actor> Mailbox<A> {
     /// Notes that the actor's task has yielded.
     pub(super) fn note_wait(&self, clock: &dyn Clock) {
         self.return_room();
+        self.note_busy(clock);
+    }
+
+    /// Starts the time of the current handler. Another thread may call this.
+    pub(super) fn note_busy(&self, clock: &dyn Clock) {
         if self.busy_since.load(Ordering::Relaxed) == HAS_NOT_WAITED {
-            self.busy_since.store(clock.now().as_nanos(), Ordering::Relaxed);
+            let now = clock.now().as_nanos();
+            let _ = self.busy_since.compare_exchange(HAS_NOT_WAITED, now, Ordering::Relaxed, Ordering::Relaxed);
         }
     }
 

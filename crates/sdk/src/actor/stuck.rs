@@ -31,17 +31,19 @@ pub(super) enum Awaited {
 #[derive(Default)]
 pub(super) struct Stuck {
     names: Mutex<BTreeSet<Arc<str>>>,
+    /// Those that block their threads, as of the last [`find_blocking`].
+    blocking: Mutex<BTreeSet<Arc<str>>>,
     /// By the [id](life::id_of) of the waiting actor, and a number, because a handler may make several calls at once.
     waits: Mutex<BTreeMap<(usize, u64), Awaited>>,
 }
 
 impl Stuck {
     pub(super) fn count(&self) -> usize {
-        lock(&self.names).len()
+        lock(&self.names).union(&lock(&self.blocking)).count()
     }
 
     pub(super) fn examples(&self) -> Vec<Arc<str>> {
-        lock(&self.names).iter().take(EXAMPLES_MAX).cloned().collect()
+        lock(&self.names).union(&lock(&self.blocking)).take(EXAMPLES_MAX).cloned().collect()
     }
 
     /// An actor's oldest wait for another.
@@ -49,6 +51,26 @@ impl Stuck {
         let id = life::id_of(control);
         lock(&self.waits).range((id, 0)..=(id, u64::MAX)).next().map(|(_, awaited)| awaited.clone())
     }
+}
+
+/// Finds the handlers that block their threads, and so cannot list themselves. One call starts their time, and a later
+/// one lists them.
+pub(super) fn find_blocking(core: &Core) {
+    let now = core.io.clock.now();
+    let mut blocking = BTreeSet::new();
+    for cell in core.cells() {
+        let control = cell.control();
+        cell.note_busy();
+        let limit = control.timeouts.as_ref().and_then(|it| it.handler).unwrap_or_default().max(STUCK_AFTER);
+        if cell.busy_since().is_some_and(|since| now >= since + limit)
+            && control.is_running()
+            && !is_bounded_elsewhere(&*cell)
+            && !lock(&core.stuck.names).contains(&control.name)
+        {
+            blocking.insert(control.name.clone());
+        }
+    }
+    *lock(&core.stuck.blocking) = blocking;
 }
 
 /// Lists a wait until it is dropped.

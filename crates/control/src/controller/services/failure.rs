@@ -202,8 +202,9 @@ impl ServiceView<'_> {
         let waits_for_end = self.wanted.iter().any(|place| is_waiting(place) && self.in_place(*place).any(is_ending));
         let has_canaries = service::awaits_promotion(self.job, self.spec);
         let canaries = self.wanted.len().min(self.update.canary as usize);
-        let awaits_operator = has_canaries
-            && newest().filter(|seen| seen.is_healthy() && !self.awaits_registration(seen)).count() >= canaries;
+        let is_ready =
+            |seen: &&Seen| seen.is_healthy() && !self.awaits_registration(seen) && !self.awaits_actor_trial(seen);
+        let awaits_operator = has_canaries && newest().filter(is_ready).count() >= canaries;
         let is_preparing = self.newest_preparations().any(|task| task::current(task).is_some())
             || newest().any(|seen| !seen.is_silent() && task::progress(&seen.task).is_some());
         // The deadline of an old canary has long passed. Its end starts a new one.

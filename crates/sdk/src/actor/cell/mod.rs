@@ -157,6 +157,10 @@ pub(super) trait AnyCell: Any + Send + Sync {
     fn work(&self) -> std::ops::Range<u64>;
     /// When its current handler or hook first waited.
     fn busy_since(&self) -> Option<Monotonic>;
+    /// Starts that time for a handler that has not waited yet.
+    fn note_busy(&self);
+    /// A standby refuses local messages.
+    fn set_standby(&self, is_standby: bool);
     /// Whether it is starting or stopping.
     fn is_in_hook(&self) -> bool;
     /// Whether its current or last life was killed.
@@ -231,6 +235,14 @@ impl<A: Actor> AnyCell for Cell<A> {
 
     fn busy_since(&self) -> Option<Monotonic> {
         self.mailbox.busy_since()
+    }
+
+    fn note_busy(&self) {
+        self.mailbox.note_busy(&*self.control.core.io.clock);
+    }
+
+    fn set_standby(&self, is_standby: bool) {
+        self.mailbox.set_standby(is_standby);
     }
 
     fn is_in_hook(&self) -> bool {

@@ -24,7 +24,7 @@ use super::{Cluster, group, trial};
 use crate::actor::remote::callers::Callers;
 use crate::actor::remote::peer::Peers;
 use crate::actor::system::Core;
-use crate::actor::{Error, ErrorKind, lock};
+use crate::actor::{Error, ErrorKind, lock, stuck};
 use crate::client::ClientError;
 
 /// Missed renewals after which a node is lost.
@@ -238,6 +238,7 @@ async fn maintain(core: &Arc<Core>, cluster: &Cluster, registration: &Arc<Regist
         registration.publisher.retry_update();
         core.io.clock.sleep(cluster.heartbeat).await;
         if core.io.clock.now().since(swept) >= SWEEP_PERIOD {
+            stuck::find_blocking(core);
             swept = core.io.clock.now();
             cluster.outboxes.sweep();
             cluster.directory.sweep(swept, core.timeout);

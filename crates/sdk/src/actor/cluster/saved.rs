@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use cairn_model::proto::etcdserverpb::request_op::Request;
 use cairn_model::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::rules::actor::{ACTIVATIONS, STATES};
 
 use crate::actor::{Error, ErrorKind};
@@ -20,11 +21,11 @@ pub(in crate::actor) struct Saved {
 
 impl Saved {
     /// Reads the state. Earlier activations cannot change it any more, because the token has changed.
-    pub(super) async fn read(client: &Client, address: &str, token: u64) -> Result<(Self, Option<Bytes>), Error> {
+    pub(super) async fn read(client: &Client, address: &str, token: u64) -> Result<(Self, Option<KeyValue>), Error> {
         let found = client.get(format!("{STATES}{address}")).await?;
         let revision = found.as_ref().map_or(0, |row| row.mod_revision);
         let saved = Self { client: client.clone(), address: address.into(), token, revision, is_spent: false };
-        Ok((saved, found.map(|row| row.value)))
+        Ok((saved, found))
     }
 
     pub(in crate::actor) fn is_spent(&self) -> bool {

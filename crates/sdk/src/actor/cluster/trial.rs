@@ -8,15 +8,17 @@
 //! The claim is an ordinary one, so the actor never runs twice. The reservation only keeps other nodes from being quicker.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_model::io::TaskHandle;
 use cairn_model::limits::ACTOR_KINDS_MAX;
 use cairn_model::proto::etcdserverpb::RangeRequest;
+use cairn_model::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use cairn_model::proto::v1::TrialResult;
 use cairn_model::proto::v1::actor_claim::Kind;
-use cairn_model::rules::actor::{ACTIVATIONS, ActorAddress, STATES};
+use cairn_model::rules::actor::{ACTIVATIONS, ActorAddress, RESERVATIONS, STATES};
+use cairn_model::time::Monotonic;
 use futures_util::future::{BoxFuture, join, join_all};
 
 use super::publisher::{self, claim_of};
@@ -25,7 +27,7 @@ use super::{Cluster, activation};
 use crate::actor::cell::AnyCell;
 use crate::actor::life::{START_TIMEOUT, STOP_TIMEOUT};
 use crate::actor::system::Core;
-use crate::actor::{Error, ErrorKind, System, supervisor};
+use crate::actor::{Error, ErrorKind, System, lock, supervisor};
 use crate::client::with_prefix;
 
 /// How long a holder may take beyond the actor's stop timeout. One that is lost meanwhile has lost its lease by then.
@@ -33,10 +35,10 @@ const HAND_OVER_MARGIN: Duration = Duration::from_secs(10);
 /// How long a holder waits for a virtual actor's deferred replies, as in a shutdown.
 const REPLY_PATIENCE: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(50);
-/// The saved states and the activations of a kind among which the actors for its trial are chosen.
+/// The actors for a kind's trial are chosen among so many that have saved last.
 const KEYS_READ: i64 = 32;
 /// How many inactive actors of a kind are tried. One may fail for its own state, under any version.
-const INACTIVE_TRIED: usize = 2;
+const INACTIVE_TRIED: usize = 3;
 
 enum Verdict {
     /// With the actor's address.
@@ -55,7 +57,8 @@ impl System {
         Box::pin(async {
             let cluster = self.0.cluster()?;
             let _turn = cluster.trial.lock().await;
-            Trial { core: &self.0, cluster, registration: cluster.registration()? }.run().await
+            let last_hand_over = Mutex::new(self.0.io.clock.now());
+            Trial { core: &self.0, cluster, registration: cluster.registration()?, last_hand_over }.run().await
         })
     }
 }
@@ -64,6 +67,8 @@ struct Trial<'a> {
     core: &'a Arc<Core>,
     cluster: &'a Cluster,
     registration: Arc<Registration>,
+    /// A supervisor hands its singletons over one at a time, so each arrival gives the others more time.
+    last_hand_over: Mutex<Monotonic>,
 }
 
 impl Trial<'_> {
@@ -79,9 +84,10 @@ impl Trial<'_> {
             result.unproven.push(format!("only {ACTOR_KINDS_MAX} of {} singletons are tried", singletons.len()));
             singletons.truncate(ACTOR_KINDS_MAX);
         }
+        let stop_timeout = singletons.iter().map(|cell| cell.control().stop_timeout()).max().unwrap_or_default();
         let mut of_singletons = Vec::new();
         for cell in &singletons {
-            of_singletons.push(self.try_singleton(&**cell));
+            of_singletons.push(self.try_singleton(&**cell, stop_timeout + HAND_OVER_MARGIN));
         }
         let of_kinds = join_all(kinds.iter().map(|kind| self.try_kind(kind)));
         let (of_singletons, of_kinds) = join(join_all(of_singletons), of_kinds).await;
@@ -104,7 +110,7 @@ impl Trial<'_> {
         }
     }
 
-    async fn try_singleton(&self, cell: &dyn AnyCell) -> Result<Verdict, Error> {
+    async fn try_singleton(&self, cell: &dyn AnyCell, patience: Duration) -> Result<Verdict, Error> {
         let control = cell.control();
         let address = format!("{}@global", control.name);
         if control.last_start() == Some(Ok(())) {
@@ -113,14 +119,19 @@ impl Trial<'_> {
         control.forget_failed_start();
         let _reservation = self.reserve(&control.name).await?;
         let clock = &self.core.io.clock;
-        let deadline = clock.now() + control.stop_timeout() + HAND_OVER_MARGIN;
+        *lock(&self.last_hand_over) = clock.now();
         // The standby claims the name by itself, and bounds its own start.
         loop {
-            match control.last_start() {
+            let outcome = control.last_start();
+            if outcome.is_some() || control.has_global_name() {
+                *lock(&self.last_hand_over) = clock.now();
+            }
+            let is_late = clock.now() >= *lock(&self.last_hand_over) + patience;
+            match outcome {
                 Some(Ok(())) => return Ok(Verdict::Proven(address)),
                 Some(Err(why)) => return Ok(Verdict::Failed(why)),
                 None if control.is_closed() => return Err(Error::unavailable(format!("{address} was stopped"))),
-                None if clock.now() >= deadline && !control.has_global_name() => return Ok(not_handed_over(&address)),
+                None if is_late => return Ok(not_handed_over(&address)),
                 None => self.pause().await?,
             }
         }
@@ -149,50 +160,68 @@ impl Trial<'_> {
     /// The actors to try, in order. An inactive one comes first, because no caller notices its trial. One without a saved
     /// state proves less, so it counts only in a kind that has saved nothing.
     async fn candidates(&self, kind: &str) -> Result<Vec<String>, Error> {
-        let client = &self.cluster.client;
-        let saved = self.first_addresses(STATES, kind).await?;
-        let active = self.first_addresses(ACTIVATIONS, kind).await?;
+        // The old version runs the actors that have saved last. A state that this node has created would prove nothing.
+        let recent = RangeRequest {
+            sort_target: SortTarget::Mod.into(),
+            sort_order: SortOrder::Descend.into(),
+            max_create_revision: self.registration.incarnation.cast_signed(),
+            ..RangeRequest::default()
+        };
+        let saved = self.addresses(STATES, kind, recent).await?;
         if saved.is_empty() {
-            return Ok(self.registration.activations.first_active(kind).into_iter().chain(active).take(1).collect());
+            let anywhere = self.addresses(ACTIVATIONS, kind, RangeRequest::default()).await?;
+            let active = self.registration.activations.first_active(kind).into_iter().chain(anywhere);
+            return Ok(active.chain(self.cluster.kinds.first_failed(kind)).take(1).collect());
         }
-        let mut chosen = Vec::new();
-        for address in &saved {
-            if chosen.len() < INACTIVE_TRIED && client.get(format!("{ACTIVATIONS}{address}")).await?.is_none() {
-                chosen.push(address.clone());
+        let mut inactive = Vec::new();
+        let mut active = None;
+        for address in saved {
+            match self.cluster.client.get(format!("{ACTIVATIONS}{address}")).await? {
+                Some(_) => active = Some(address),
+                None => inactive.push(address),
             }
         }
-        for address in active {
-            if client.get(format!("{STATES}{address}")).await?.is_some() {
-                chosen.push(address);
-                break;
-            }
-        }
-        Ok(if chosen.is_empty() { saved[..1].to_vec() } else { chosen })
+        Ok(inactive.into_iter().take(INACTIVE_TRIED).chain(active).collect())
     }
 
-    async fn first_addresses(&self, prefix: &str, kind: &str) -> Result<Vec<String>, Error> {
+    async fn addresses(&self, prefix: &str, kind: &str, choice: RangeRequest) -> Result<Vec<String>, Error> {
         let (key, range_end) = with_prefix(format!("{prefix}{kind}/").as_bytes());
-        let range = RangeRequest { key, range_end, limit: KEYS_READ, keys_only: true, ..RangeRequest::default() };
+        let range = RangeRequest { key, range_end, limit: KEYS_READ, keys_only: true, ..choice };
         let rows = self.cluster.client.range(range).await?.kvs;
         let addresses = rows.iter().filter_map(|row| std::str::from_utf8(&row.key).ok()?.strip_prefix(prefix));
         Ok(addresses.filter(|it| ActorAddress::parse(it, None).is_ok()).map(String::from).collect())
     }
 
     async fn try_actor(&self, address: &str) -> Result<Verdict, Error> {
+        let key = format!("{ACTIVATIONS}{address}");
+        let was_active = self.cluster.client.get(&key).await?.is_some();
         let _reservation = self.reserve(address).await?;
         let clock = &self.core.io.clock;
         let deadline = clock.now() + STOP_TIMEOUT + HAND_OVER_MARGIN;
-        let key = format!("{ACTIVATIONS}{address}");
-        while self.cluster.client.get(&key).await?.is_some_and(|holder| holder.value != self.core.name.as_bytes()) {
-            if clock.now() >= deadline {
+        loop {
+            let holder = self.cluster.client.get(&key).await?;
+            let is_late = clock.now() >= deadline;
+            if holder.is_none_or(|holder| holder.value == self.core.name.as_bytes()) {
+                match activation::activate_here(self.core, &self.registration, address).await {
+                    Ok(()) => return Ok(Verdict::Proven(address.into())),
+                    Err(error) if error.kind() == ErrorKind::Failed => {
+                        if was_active {
+                            activation::wake_successor(self.core, address);
+                        }
+                        return Ok(Verdict::Failed(error.to_string()));
+                    }
+                    Err(error) if is_late => return Err(error),
+                    Err(_) => {}
+                }
+            } else if is_late {
                 return Ok(not_handed_over(address));
             }
+            // A caller's activation on this node may have used up the reservation, and failed.
+            if self.cluster.client.get(format!("{RESERVATIONS}{address}")).await?.is_none() {
+                let again = self.registration.publisher.submit(Some(claim_of(Kind::Reservation, address, "")));
+                publisher::within(self.core, again).await?;
+            }
             self.pause().await?;
-        }
-        match activation::activate_here(self.core, &self.registration, address).await {
-            Ok(()) => Ok(Verdict::Proven(address.into())),
-            Err(error) if error.kind() == ErrorKind::Failed => Ok(Verdict::Failed(error.to_string())),
-            Err(error) => Err(error),
         }
     }
 

@@ -216,9 +216,11 @@ impl Supervising {
         }
         sometimes!("a singleton was handed over for a trial");
         // Other nodes keep their messages for the next holder. Those for `name@node` would be stranded in a standby.
+        cell.set_standby(true);
         control.close_inlets();
         self.stop(place, Manner::Drain, context).await;
         if control.is_running() {
+            cell.set_standby(false);
             return Ok(());
         }
         control.release_names();

@@ -52,6 +52,8 @@ impl<A: Actor> Standby<A> {
         () = release_supervisor => {}
         }
 
+        // A hand-over makes it a standby before this life begins.
+        cell.mailbox.set_standby(false);
         cell.mailbox.set_busy(true);
         let control = &cell.control;
         let started = life::contain(&control.core, self.timeout, async {

@@ -39,7 +39,7 @@ struct Health {
     progressed: Monotonic,
     failures: u32,
     has_succeeded: bool,
-    /// The first actor that has started from a saved state. It makes a trial needless.
+    /// The first actor that has started from a state older than this node. It makes a trial needless.
     first_restored: Option<String>,
     /// One actor may fail for its own state, and two suggest that the kind cannot start.
     first_failed: Option<String>,
@@ -73,7 +73,7 @@ impl Served {
         &self,
         core: &Core,
         address: &str,
-        has_state: bool,
+        inherits_state: bool,
         start: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         {
@@ -90,7 +90,7 @@ impl Served {
         match &outcome {
             Ok(_) => {
                 (health.progressed, health.quarantined_until, health.failures) = (now, now, 0);
-                if has_state {
+                if inherits_state {
                     health.first_restored.get_or_insert_with(|| address.into());
                 }
                 if !std::mem::replace(&mut health.has_succeeded, true) {
@@ -139,9 +139,14 @@ impl Kinds {
         lock(&self.served).iter().filter(|(_, served)| !served.is_withdrawn()).map(|(name, _)| name.clone()).collect()
     }
 
-    /// The address of the first actor of a kind that has started here from a saved state.
+    /// The address of the first actor of a kind that has started here from a state older than this node.
     pub(in crate::actor) fn first_restored(&self, kind: &str) -> Option<String> {
         lock(&self.get(kind)?.health).first_restored.clone()
+    }
+
+    /// The address of the first actor of a kind that has failed to start here, before any succeeded.
+    pub(in crate::actor) fn first_failed(&self, kind: &str) -> Option<String> {
+        lock(&self.get(kind)?.health).first_failed.clone()
     }
 
     pub(super) fn get(&self, name: &str) -> Option<Arc<Served>> {

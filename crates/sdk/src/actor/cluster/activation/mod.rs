@@ -428,11 +428,10 @@ async fn live(
             token.map_err(|it| if it.kind() == ErrorKind::Taken { Error::unavailable(it.to_string()) } else { it })?;
         let (state, saved) = Saved::read(&core.cluster()?.client, &address, token).await?;
         let (system, scope) = (System(core.clone()), served.scope.clone());
-        let has_state = saved.is_some();
+        let inherits = saved.as_ref().is_some_and(|row| row.create_revision.cast_unsigned() < registration.incarnation);
+        let saved = saved.map(|row| row.value);
         let activation = Activation { system, address: address.clone(), token, saved, scope };
-        served
-            .observe(&core, &address, has_state, served.kind.start(&registration, activation, &hand_over, state))
-            .await
+        served.observe(&core, &address, inherits, served.kind.start(&registration, activation, &hand_over, state)).await
     })
     .await;
     if let Ok(cell) = &started {
@@ -467,7 +466,7 @@ async fn live(
 }
 
 /// Activates an actor that is being handed over on its next node, if there is one, without a message.
-fn wake_successor(core: &Arc<Core>, address: &str) {
+pub(super) fn wake_successor(core: &Arc<Core>, address: &str) {
     if let Some(cluster) = &core.cluster
         && let Ok(ref address @ ActorAddress::Virtual { ref kind, .. }) = ActorAddress::parse(address, None)
         && cluster.directory.read(|cache| cache.serving(kind)).iter().any(|node| **node != *core.name)
