@@ -134,6 +134,9 @@ fn matches_name(pattern: &str, name: &str) -> bool {
 
 /// Warns of what the cluster cannot give a task, or does not know.
 pub(crate) async fn warn(client: &Client, job: Option<&str>, spec: Option<&TaskSpec>, options: Option<&TaskOptions>) {
+    if !cfg!(target_os = "linux") && spec.is_some() && client.list_workers().await.is_ok_and(|all| all.is_empty()) {
+        tell!("warning: this waits for a worker, and a worker needs Linux; `cairn dev` has none on this system");
+    }
     warn_of_limits(client, spec, options).await;
     if let Some(rules) = options.and_then(|options| options.scheduling.as_ref()) {
         let name = client.qualified(job.or(spec.map(|spec| &*spec.name)).unwrap_or_default());
