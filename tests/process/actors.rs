@@ -270,6 +270,30 @@ fn a_release_with_a_firecracker_table_runs_tasks_with_the_cairn_in_its_path() {
 }
 
 #[test]
+fn a_failed_start_that_keeps_an_instance_unhealthy_does_not_wait_for_the_deadline() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    root.does("auth role add app");
+    root.does("auth role grant app readwrite /cairn/actors/ --prefix");
+    let keys = "run = 'always'\nrole = 'app'\nexclusive = true\nupdate = { min_healthy = '1s', deadline = '60s' }";
+    let command = format!("command = [{:?}, '{{var:bad}}']", example("actor-service").get_program());
+    let health = "health.exec = ['test', '{var:bad}', '=', 'none']";
+    apply::write(&cluster, "jobs/shop", &[keys, &command, health].join("\n"));
+    let deploy = |bad: &str| format!("job run {} --var bad={bad}", cluster.path("jobs/shop.toml"));
+    root.does(&deploy("none"));
+    std::thread::scope(|scope| {
+        let update = scope.spawn(|| root.runs(&deploy("cart")));
+        until("the update has ended", || {
+            root.runs("actor ask cart/1 null");
+            root.runs("actor ask cart/2 null");
+            update.is_finished()
+        });
+        let output = update.join().unwrap();
+        assert!(!output.status.success() && format!("{output:?}").contains("its actors do not start"), "{output:?}");
+    });
+}
+
+#[test]
 fn a_version_whose_actors_cannot_start_is_rolled_back_even_without_a_health_check() {
     let cluster = Secured::start(&[]);
     let root = cluster.root();

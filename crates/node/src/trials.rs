@@ -1,6 +1,6 @@
 //! The leader has the actor nodes of a service's new version start their actors, and proposes the result.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +29,8 @@ const REACH_PATIENCE: Duration = Duration::from_secs(15);
 /// A node bounds each start itself. This only ends the wait for one that hangs.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(3_600);
 const PAUSE: Duration = Duration::from_secs(2);
+/// The time until a version that has failed may be tried again.
+const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 /// The entries that are kept of each list in a node's result.
 const LISTED_MAX: usize = 16;
 
@@ -37,17 +39,18 @@ const LISTED_MAX: usize = 16;
 pub(crate) struct Trials(BTreeMap<String, Running>);
 
 struct Running {
-    token: u64,
+    version: u64,
     /// It closes when the task has ended.
     ended: oneshot::Sender<()>,
     _task: TaskHandle,
 }
 
 impl Trials {
-    /// Starts the trials that are due. One that is under way goes on until another attempt is wanted, because a failing
+    /// Starts the trials that are due. One that is under way goes on until another version is wanted, because a failing
     /// start may make its instance unhealthy before the result has arrived.
     pub(crate) fn start(&mut self, server: &Arc<Server>, wanted: &BTreeMap<String, Trial>) {
-        self.0.retain(|job, it| !it.ended.is_closed() && wanted.get(job).is_none_or(|trial| trial.token == it.token));
+        self.0
+            .retain(|job, it| !it.ended.is_closed() && wanted.get(job).is_none_or(|trial| trial.version == it.version));
         for (job, trial) in wanted {
             if self.0.contains_key(job) || self.0.len() >= TRIALS_MAX {
                 continue;
@@ -63,12 +66,15 @@ impl Trials {
                 drop(guard);
             };
             let _task = server.io.spawn.spawn("actor trial", Box::pin(work));
-            self.0.insert(job.clone(), Running { token: trial.token, ended, _task });
+            self.0.insert(job.clone(), Running { version: trial.version, ended, _task });
         }
     }
 }
 
 async fn run(server: &Arc<Server>, trial: &Trial) -> Result<(), String> {
+    if !trial.is_healthy && !has_failed_starts(server, trial).await {
+        return Ok(());
+    }
     let bounded =
         |list: Vec<String>| list.into_iter().take(LISTED_MAX).map(|it| cut(&it, EXIT_MESSAGE_BYTES_MAX).into());
     let mut result = TrialResult::default();
@@ -82,9 +88,40 @@ async fn run(server: &Arc<Server>, trial: &Trial) -> Result<(), String> {
         result.unproven.extend(bounded(unproven));
         result.failures.extend(bounded(failures));
     }
+    let has_failed = !result.failures.is_empty();
+    if !has_failed {
+        result.unproven.extend(bounded(dropped_kinds(server, trial)));
+    }
     let report = ReportTrial { task: trial.task, token: trial.token, result: Some(result) };
     crate::controllers::propose(server, command::plain(ROOT, Kind::ReportTrial(report))).await;
+    if has_failed {
+        server.io.clock.sleep(FAILURE_PAUSE).await;
+    }
     Ok(())
+}
+
+async fn has_failed_starts(server: &Arc<Server>, trial: &Trial) -> bool {
+    let actors = ActorsService::new(server.clone());
+    let mut targets = actors.known_targets().unwrap_or_default();
+    targets.retain(|(node, _)| trial.nodes.contains(&node.name));
+    for target in targets {
+        let reply = actors.control(target, Verb::Trial(false), server.io.clock.now() + REPORT_TIMEOUT).await;
+        if reply.is_ok_and(|reply| reply.trial.is_some_and(|known| !known.failures.is_empty())) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Names the kinds that only the old version serves. That may be intended, so it is no failure.
+fn dropped_kinds(server: &Arc<Server>, trial: &Trial) -> Vec<String> {
+    let targets = ActorsService::new(server.clone()).known_targets().unwrap_or_default();
+    let kinds = |names: &[String]| {
+        let nodes = targets.iter().filter(|(node, _)| names.contains(&node.name));
+        BTreeSet::from_iter(nodes.flat_map(|(node, _)| &node.record.kinds))
+    };
+    let dropped = &kinds(&trial.predecessors) - &kinds(&trial.nodes);
+    dropped.iter().map(|kind| format!("it does not serve the kind {kind}, which the old version serves")).collect()
 }
 
 fn is_running(server: &Server, trial: &Trial) -> bool {

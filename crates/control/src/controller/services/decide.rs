@@ -57,7 +57,7 @@ pub(super) fn decide(view: &ServiceView<'_>) -> Result<(ChangeInstances, Cluster
     if view.instances.iter().any(|seen| seen.counts() && view.awaits_actor_trial(seen))
         && let Some(why) = view.trial_failure()
     {
-        decision.blocked = Some(format!("{why}; to try again: cairn job restart {}", view.job.name));
+        decision.blocked = Some(why);
     }
     if view.cluster.has_rollouts() && view.job.published > 0 {
         let places = view.instances.chunk_by(|one, other| one.instance.place == other.instance.place);

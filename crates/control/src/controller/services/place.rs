@@ -82,6 +82,8 @@ pub(super) struct Progress {
     moving: u32,
     /// Their instance is healthy, but not for `min_healthy` yet.
     unproven: u32,
+    /// One of those has yet to start its actors. Further instances would compete for a singleton that it gives up.
+    awaits_actor_trial: bool,
     /// One that has been without a healthy instance for long.
     stalled: Option<u32>,
     /// A successor has found no worker.
@@ -186,7 +188,8 @@ impl<'a> Decision<'a> {
         let is_surplus = |seen: &&Seen| match state {
             Place::Serving { kept } => !is(seen, Some(kept)),
             Place::Proving { kept, .. } => {
-                !is(seen, Some(kept)) && (view.is_right(seen, version) || !seen.is_healthy())
+                let is_fallback = seen.is_healthy() || view.awaits_actor_trial(kept);
+                !is(seen, Some(kept)) && (view.is_right(seen, version) || !is_fallback)
             }
             Place::Starting { old, .. } => !view.is_right(seen, version) && !is(seen, old),
             Place::Unplaced { old, .. } => !view.is_right(seen, version) && !is(seen, Some(old)),
@@ -199,6 +202,7 @@ impl<'a> Decision<'a> {
             Place::Proving { kept, old } => {
                 self.is_due(view.proven_at(kept));
                 progress.unproven += 1;
+                progress.awaits_actor_trial |= view.awaits_actor_trial(kept);
                 self.note_trouble(kept, old, progress);
             }
             Place::Starting { successor, old: None } if view.awaits_shrinking(successor) => {}
@@ -282,7 +286,7 @@ impl<'a> Decision<'a> {
         let busy_beside = match () {
             () if old.must_leave() => progress.moving,
             // The old instances keep running meanwhile, so the default `min_healthy` need not slow the update down.
-            () if view.update.min_healthy_ms.is_none() => progress.unhealthy,
+            () if view.update.min_healthy_ms.is_none() && !progress.awaits_actor_trial => progress.unhealthy,
             () => busy,
         };
         // An instance that serves nothing is no loss, and may need the others' new version to become healthy.

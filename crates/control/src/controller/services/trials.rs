@@ -3,6 +3,7 @@
 //! A standby runs no code of its singleton, and a kind runs none without an activation. So such an instance can be healthy
 //! until its predecessor has stopped, when it is too late for a rollback.
 
+use cairn_model::time::ClusterTime;
 use cairn_state::task;
 
 use super::view::{Seen, ServiceView};
@@ -16,6 +17,12 @@ pub struct Trial {
     pub token: u64,
     /// The names of its actor nodes.
     pub nodes: Vec<String>,
+    /// The instance's version.
+    pub version: u64,
+    /// Without health it is tried only if its actors have failed to start. That may be why its check fails.
+    pub is_healthy: bool,
+    /// The actor nodes of an instance that it is to replace.
+    pub predecessors: Vec<String>,
 }
 
 impl ServiceView<'_> {
@@ -30,15 +37,42 @@ impl ServiceView<'_> {
     /// The trial comes last, so that a version that fails by itself never gets a singleton.
     pub(super) fn due_trial(&self) -> Option<Trial> {
         let rollout = self.job.rollout.as_ref().filter(|_| !self.job.paused && !self.job.stopped)?;
-        let is_ready = |seen: &&Seen| seen.counts() && seen.is_healthy() && self.cluster.now >= self.proven_at(seen);
-        let candidates = self.instances.iter().filter(|seen| self.awaits_actor_trial(seen)).filter(is_ready);
-        let attempts = candidates.filter_map(|seen| Some((task::current(&seen.task)?.token, seen)));
-        let (token, seen) = attempts.max_by_key(|(token, _)| *token)?;
-        let nodes = seen.instance.actor_nodes.clone();
-        rollout.awaits_trial_of(token).then_some(Trial { task: seen.task.id, token, nodes })
+        if rollout.trial_failure().is_some() && self.may_roll_back && !self.update.halts {
+            return None;
+        }
+        let candidates = self.instances.iter().filter(|seen| seen.counts() && self.awaits_actor_trial(seen));
+        let due = candidates.filter_map(|seen| {
+            let attempt = task::current(&seen.task)?;
+            let is_due = if seen.is_healthy() {
+                self.cluster.now >= self.proven_at(seen)
+            } else {
+                self.may_roll_back && self.cluster.now >= ClusterTime(attempt.started_ms) + self.min_healthy()
+            };
+            is_due.then_some((attempt.token, seen))
+        });
+        let (token, seen) = due.max_by_key(|(token, seen)| (seen.is_healthy(), *token))?;
+        // A first version takes its actors from no better one, so it is tried until it passes.
+        if !rollout.awaits_trial_of(token) && self.good.is_some() {
+            return None;
+        }
+        let old = self.instances.iter().find(|seen| seen.counts() && !seen.is_newest);
+        Some(Trial {
+            task: seen.task.id,
+            token,
+            nodes: seen.instance.actor_nodes.clone(),
+            version: seen.instance.version,
+            is_healthy: seen.is_healthy(),
+            predecessors: old.map(|old| old.instance.actor_nodes.clone()).unwrap_or_default(),
+        })
     }
 
     pub(super) fn trial_failure(&self) -> Option<String> {
-        Some(format!("its actors do not start: {}", self.job.rollout.as_ref()?.trial_failure()?))
+        let why = self.job.rollout.as_ref()?.trial_failure()?;
+        if self.may_roll_back && self.update.halts {
+            return Some(format!(
+                "its actors do not start, and are tried again only after a job run or restart: {why}"
+            ));
+        }
+        Some(format!("its actors do not start: {why}"))
     }
 }

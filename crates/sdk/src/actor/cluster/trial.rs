@@ -19,7 +19,7 @@ use cairn_model::proto::v1::TrialResult;
 use cairn_model::proto::v1::actor_claim::Kind;
 use cairn_model::rules::actor::{ACTIVATIONS, ActorAddress, RESERVATIONS, STATES};
 use cairn_model::time::Monotonic;
-use futures_util::future::{BoxFuture, join, join_all};
+use futures_util::future::{BoxFuture, join_all};
 
 use super::publisher::{self, claim_of};
 use super::registration::Registration;
@@ -89,8 +89,12 @@ impl Trial<'_> {
         for cell in &singletons {
             of_singletons.push(self.try_singleton(&**cell, stop_timeout + HAND_OVER_MARGIN));
         }
-        let of_kinds = join_all(kinds.iter().map(|kind| self.try_kind(kind)));
-        let (of_singletons, of_kinds) = join(join_all(of_singletons), of_kinds).await;
+        let of_kinds = join_all(kinds.iter().map(|kind| self.try_kind(kind))).await;
+        // A version that has failed already must not get the singletons, because it would keep those that start.
+        if of_kinds.iter().any(|verdict| matches!(verdict, Ok(Verdict::Failed(_)) | Err(_))) {
+            of_singletons.clear();
+        }
+        let of_singletons = join_all(of_singletons).await;
         let mut undecided = None;
         for verdict in of_singletons.into_iter().chain(of_kinds) {
             match verdict {

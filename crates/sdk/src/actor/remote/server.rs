@@ -6,7 +6,9 @@ use cairn_model::io::{Handler, LIVEZ, Listener, READYZ, handler_of};
 use cairn_model::limits::REQUEST_TIMEOUT;
 use cairn_model::proto::v1::actor_node_server::{ActorNode, ActorNodeServer};
 use cairn_model::proto::v1::node_control::Verb;
-use cairn_model::proto::v1::{ActorTicket, ApplicationReply, CallerFrames, NodeControl, NodeControlReply, NodeFrames};
+use cairn_model::proto::v1::{
+    ActorTicket, ApplicationReply, CallerFrames, NodeControl, NodeControlReply, NodeFrames, TrialResult,
+};
 use cairn_model::rules::actor::{ActorAddress, is_signed};
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
@@ -98,7 +100,11 @@ impl ActorNode for Service {
             Verb::Start(name) => reply.application = changed(system.start_application(&name).await),
             Verb::Stop(name) => reply.application = changed(system.stop_application(&name).await),
             Verb::Tie(tie) => reply.failure = self.0.tie_here(tie).await.err().map(Into::into),
-            Verb::Trial(_) => match system.trial().await {
+            Verb::Trial(false) => {
+                let failures = self.0.failed_starts().into_iter().map(|(_, check)| check.failure).collect();
+                reply.trial = Some(TrialResult { failures, ..TrialResult::default() });
+            }
+            Verb::Trial(true) => match system.trial().await {
                 Ok(result) => reply.trial = Some(result),
                 Err(error) => reply.failure = Some(error.into()),
             },

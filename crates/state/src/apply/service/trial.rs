@@ -51,10 +51,11 @@ pub(crate) fn report(apply: &mut Apply<'_>, report: &ReportTrial) -> Result<Repo
     let tried = job::version(&apply.rows, &job.name, instance.version)?;
     let newest = job::version(&apply.rows, &job.name, job.version)?;
     let is_newest = tried.zip(newest).is_some_and(|(tried, newest)| is_alike(&tried, &newest));
-    let Some(rollout) = job.rollout.as_mut().filter(|it| is_newest && it.awaits_trial_of(report.token)) else {
-        return Ok(reply);
-    };
     let result = report.result.clone().unwrap_or_default();
+    let is_news = |rollout: &Rollout| {
+        rollout.awaits_trial_of(report.token) || rollout.trial_failure().is_some() && result.failures.is_empty()
+    };
+    let Some(rollout) = job.rollout.as_mut().filter(|it| is_newest && is_news(it)) else { return Ok(reply) };
     let listed = |items: &[String], separator| cut(&items.join(separator), EXIT_MESSAGE_BYTES_MAX).to_owned();
     let failure = listed(&result.failures, "; ");
     rollout.trial = Some(ActorTrial { attempt: report.token, failure: failure.clone() });
