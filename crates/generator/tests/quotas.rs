@@ -198,6 +198,11 @@ fn waiting_runs_resume_only_as_far_as_the_free_space_reaches() {
             Vec::from_iter(ids.into_iter().filter(|id| it.run(id).state() == RunState::Running))
         };
         it.record("large", "end", json!({"value": value(3)}));
+        // The host is away for a while.
+        for _ in 0..8 {
+            it.0.wait(std::time::Duration::from_secs(6));
+            it.root(json!({"turn_runs": {}})).unwrap();
+        }
         let running = running_later(&mut it);
         assert_eq!(running.len(), resumed);
         if format == NEWEST {
@@ -341,5 +346,18 @@ fn many_sessions_do_not_fill_the_disk_with_replies() {
         it.root(json!({"session": {"session": id, "seq": 1}, "txn": read})).unwrap();
     }
     assert!(it.0.view().0.replies_bytes.abs_diff(REPLIES_BYTES_MAX) < 2 << 20);
+    assert_eq!(it.0.findings(), [""; 0]);
+}
+
+#[test]
+fn other_deploys_displace_no_running_apply() {
+    let mut it = Cluster::new(NEWEST, json!({}));
+    let of_job = json!({"change_deploy": {"begin": {"namespace": "a", "change": {"job": "a:web"}}}});
+    it.root(json!({"change_deploy": {"begin": {"namespace": "a", "folder": "jobs"}}})).unwrap();
+    for _ in 0..=cairn_model::limits::DEPLOYS_KEPT {
+        it.root(of_job.clone()).unwrap();
+    }
+    it.root(json!({"change_deploy": {"proceed": "a:1"}})).unwrap();
+    assert_refused(it.root(json!({"change_deploy": {"proceed": "a:2"}})), "deploy a:2");
     assert_eq!(it.0.findings(), [""; 0]);
 }
