@@ -209,9 +209,9 @@ impl<'a> Decision<'a> {
         }
         // Those that serve nothing go first, and then those that may yet fail, the youngest first.
         moves.sort_by_key(|one| {
-            let is_on_trial = one.old.is_healthy() && !view.is_proven(one.old);
+            let is_on_trial = one.old.is_healthy() && (!view.is_proven(one.old) || view.is_untried(one.old));
             let youth = task::current(&one.old.task).filter(|_| is_on_trial).map(|it| (it.started_ms, it.token));
-            (one.stuck.is_none(), one.old.is_healthy(), std::cmp::Reverse(youth), !one.old.must_leave())
+            (one.old.is_healthy(), one.stuck.is_none(), std::cmp::Reverse(youth), !one.old.must_leave())
         });
         moves.iter().try_for_each(|one| self.replace(one, &mut room, &mut progress))?;
         self.retire_surplus(is_complete && !awaits_promotion, progress.lacks_room || view.is_crowded(&mut room)?)

@@ -118,7 +118,10 @@ impl<'a> ServiceView<'a> {
     fn state(&'a self, place: u32, version: Version) -> Result<Place<'a>, Fault> {
         let (right, wrong): (Vec<&Seen>, Vec<&Seen>) =
             self.in_place(place).filter(|seen| seen.counts()).partition(|seen| self.is_right(seen, version));
-        let old = wrong.into_iter().filter(|seen| seen.worker > 0).min_by_key(|seen| !seen.is_healthy());
+        let old = wrong
+            .into_iter()
+            .filter(|seen| seen.worker > 0)
+            .min_by_key(|seen| (!seen.is_healthy(), self.is_rejected(seen)));
         // The older of two stays, without a restart. But tasks were placed as if one that was silent had ended.
         let has_rules = |seen: &Seen| scheduling::of(&seen.task).affinities.iter().any(|rule| rule.is_required());
         let healthy = right.iter().copied().filter(|seen| seen.is_healthy());
@@ -186,7 +189,7 @@ impl<'a> Decision<'a> {
         let state = view.state(place, version)?;
         let is = |seen: &Seen, other: Option<&Seen>| other.is_some_and(|other| other.task.id == seen.task.id);
         let is_surplus = |seen: &&Seen| match state {
-            Place::Serving { kept } => !is(seen, Some(kept)),
+            Place::Serving { kept } => !is(seen, Some(kept)) && !view.backs_untried(seen, kept),
             Place::Proving { kept, .. } => {
                 let is_fallback = seen.is_healthy() || view.awaits_actor_trial(kept);
                 !is(seen, Some(kept)) && (view.is_right(seen, version) || !is_fallback)

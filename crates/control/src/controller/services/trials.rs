@@ -34,6 +34,22 @@ impl ServiceView<'_> {
         is_new && !has_passed && !seen.instance.actor_nodes.is_empty()
     }
 
+    /// Whether an instance has actors, and its version was replaced before it was good. Its health says nothing about them.
+    pub(super) fn is_untried(&self, seen: &Seen) -> bool {
+        !seen.is_newest && !seen.instance.actor_nodes.is_empty() && seen.instance.version > self.job.good_version
+    }
+
+    /// Whether an instance has actors, and its version was rolled back.
+    pub(super) fn is_rejected(&self, seen: &Seen) -> bool {
+        self.is_untried(seen) && seen.instance.version == self.job.gone_back_from
+    }
+
+    /// Whether `old` must stay, because its successor is untried.
+    pub(super) fn backs_untried(&self, old: &Seen, successor: &Seen) -> bool {
+        let is_older = old.instance.version < successor.instance.version;
+        self.is_untried(successor) && is_older && old.is_healthy()
+    }
+
     /// The trial comes last, so that a version that fails by itself never gets a singleton.
     pub(super) fn due_trial(&self) -> Option<Trial> {
         let rollout = self.job.rollout.as_ref().filter(|_| !self.job.paused && !self.job.stopped)?;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use cairn_control::controller::{self, Services};
+use cairn_control::controller::{self, Services, Trial};
 use cairn_control::scheduler::Scheduler;
 use cairn_model::entry::{Body, Entry};
-use cairn_model::ids::{Index, Term};
+use cairn_model::ids::{Index, TaskId, Term};
 use cairn_model::io::MemoryDisk;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{self, Command, Head, MemberRole, reply};
@@ -13,8 +13,10 @@ use cairn_model::rules::auth::ROOT;
 use cairn_model::time::ClusterTime;
 use cairn_state::machine::State;
 use cairn_state::table::View;
-use cairn_state::{check, command, event, format};
+use cairn_state::{check, command, event, format, task};
 use prost::Message as _;
+
+use super::service::{Quality, Release};
 
 pub struct Cluster {
     disk: Arc<MemoryDisk>,
@@ -45,6 +47,14 @@ fn registration(job: &str, asked: v1::JobDeployment) -> Command {
     command::plain(ROOT, Kind::ChangeDeployment(v1::ChangeDeployment { change }))
 }
 
+/// What the leader proposes once an instance has tried its actors.
+fn verdict(rows: &View, trial: &Trial) -> Command {
+    let release = Release::of_task(&task::find(rows, TaskId(trial.task)).unwrap().unwrap()).unwrap();
+    let failures = if release.quality == Quality::Sound { Vec::new() } else { vec!["it hangs".into()] };
+    let result = Some(v1::TrialResult { failures, ..Default::default() });
+    command::plain(ROOT, Kind::ReportTrial(v1::ReportTrial { task: trial.task, token: trial.token, result }))
+}
+
 impl Cluster {
     /// One server, and these workers.
     pub fn new(workers: impl Iterator<Item = u64>) -> Self {
@@ -57,6 +67,7 @@ impl Cluster {
         }
         cluster.send(vec![
             Kind::RaiseFormat(v1::RaiseFormat { to: format::NEWEST, members: vec![1] }),
+            Kind::SetCredentialKey(v1::SetCredentialKey { key: vec![1; 32].into() }),
             Kind::SetCalendar(v1::SetCalendar { now_ms: 1_800_000_000_000, ..Default::default() }),
         ]);
         cluster
@@ -109,6 +120,7 @@ impl Cluster {
         let ((head, rows), now) = (self.view(), ClusterTime(self.now_ms));
         let mut due = self.services.due(&head, &rows, now).unwrap();
         due.extend(self.services.discoveries.iter().map(|(job, discovery)| registration(job, discovery.asked)));
+        due.extend(self.services.trials.values().filter(|it| it.is_healthy).map(|trial| verdict(&rows, trial)));
         let workers = self.services.workers.all();
         due.extend(controller::expire_among(&head, &rows, workers, Default::default(), now, false).unwrap());
         drop(rows);

@@ -10,7 +10,7 @@ use cairn_model::proto::v1::{self, CopyRole, Exit, Head, Resources, Task, TaskPh
 use cairn_state::table::View;
 use cairn_state::{task, volume, worker};
 
-use super::service::{NAME, Quality, Release, Room};
+use super::service::{NAME, Quality, Release, Room, has_actors};
 
 const START_MS: u64 = 2_000;
 /// From this age on, a program that hangs is unhealthy.
@@ -91,6 +91,7 @@ impl Machines {
             let epoch = row.as_ref().map_or(0, |row| row.epoch);
             for task in task::of_worker(rows, NodeId(id)).unwrap() {
                 reports.extend(self.run(&task, (id, epoch), now_ms));
+                reports.extend(register_actor_node(&task));
             }
             reports.extend(self.keep_volumes(head, rows, id, now_ms));
             let offer = v1::RegisterWorker {
@@ -161,7 +162,8 @@ impl Machines {
     fn health(&self, task: &Task, process: &Process, (epoch, token): (u64, u64), age_ms: u64) -> Option<Kind> {
         let instance = task.instance.as_ref()?;
         let mut report = v1::ReportHealth { worker: process.worker, epoch, ..Default::default() };
-        let healthy = age_ms >= START_MS && (process.is_sound() || age_ms < HANG_MS);
+        let seems_sound = process.is_sound() || has_actors(task) && process.config.is_none_or(|it| !it.is_bad);
+        let healthy = age_ms >= START_MS && (seems_sound || age_ms < HANG_MS);
         if healthy != instance.healthy {
             report.changes.push(v1::HealthChange { task: task.id, token, healthy, trouble: String::new() });
         }
@@ -202,4 +204,17 @@ impl Machines {
         }
         (!volumes.is_empty()).then(|| Kind::ReportVolumes(v1::ReportVolumes { worker, volumes, ..Default::default() }))
     }
+}
+
+fn register_actor_node(task: &Task) -> Option<Kind> {
+    if !has_actors(task) || !task.instance.as_ref()?.actor_nodes.is_empty() {
+        return None;
+    }
+    let put = v1::PutActorNode { address: "a:1".into(), ttl_s: 10, task: task.id, ..Default::default() };
+    let change = Some(v1::change_actors::Change::Put(put));
+    Some(Kind::ChangeActors(v1::ChangeActors {
+        node: format!("n{}", task.id),
+        secret: task.id.to_le_bytes().repeat(4).into(),
+        change,
+    }))
 }

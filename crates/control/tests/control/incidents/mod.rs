@@ -108,6 +108,15 @@ fn longer_sequences_of_actions() {
     assert_none(&failed);
 }
 
+#[test]
+fn no_sound_instance_is_stopped_while_another_place_is_in_doubt() {
+    replay("Plain Scarce AwaitingPromotion BadKey PutCrashing DrainWithVolumes PowerOn");
+    replay("Actors Ample First Restart PutHanging");
+    replay("Actors Scarce Paused Resume PutHanging");
+    replay("Actors Ample RollingBack PutHanging DrainWithVolumes Pause Promote PutHanging");
+    replay("Actors Ample AwaitingPromotion PutHanging DrainWithVolumes Resume PowerOff PowerOff Revert BadKey");
+}
+
 fn replay(case: &str) {
     fn parse<T: Copy + Debug>(all: &[T], word: &str) -> T {
         *all.iter().find(|it| format!("{it:?}") == word).unwrap_or_else(|| panic!("{word} is none of {all:?}"))

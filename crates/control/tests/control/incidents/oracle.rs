@@ -94,8 +94,8 @@ impl Incident {
             return;
         }
         let (after, wanted) = (self.sound_places(), self.wanted().len());
-        let has_spare_room =
-            self.room == Room::Ample && matches!(self.kind, Kind::Plain | Kind::Networked | Kind::Deployment);
+        let has_spare_room = self.room == Room::Ample
+            && matches!(self.kind, Kind::Plain | Kind::Networked | Kind::Deployment | Kind::Actors);
         let least = wanted.saturating_sub(if has_spare_room { 0 } else { self.parallel });
         assert!(
             before.is_subset(&after) || after.len() >= least,
@@ -193,7 +193,9 @@ impl Incident {
         let lacks_worker = is_down || !intent.drained.is_empty();
         let lacks_place = match self.kind {
             _ if self.room == Room::Scarce => lacks_worker || intent.count > 3 || !intent.tasks.is_empty(),
-            Kind::Plain | Kind::Exclusive | Kind::AllWorkers | Kind::Networked | Kind::Deployment => false,
+            Kind::Plain | Kind::Exclusive | Kind::AllWorkers | Kind::Networked | Kind::Deployment | Kind::Actors => {
+                false
+            }
             Kind::Volumes | Kind::Vm => is_down || lacks_worker && !intent.moves_volumes,
             Kind::FixedPort => intent.count + u32::from(lacks_worker) > 4,
             // Two of the four workers share a zone.

@@ -27,6 +27,8 @@ listed! {
         Networked,
         /// Its versions serve durable objects, and run side by side.
         Deployment,
+        /// Each instance runs an actor node. A release that hangs stays healthy, and only its trial fails.
+        Actors,
     }
 }
 
@@ -74,6 +76,11 @@ impl Release {
     }
 }
 
+/// Whether a task is an instance of [`Kind::Actors`].
+pub fn has_actors(task: &Task) -> bool {
+    task.options.iter().flat_map(|options| &options.ports).any(|port| port.name == "actors")
+}
+
 impl Kind {
     /// Whether two instances of a place must never run at once.
     pub fn is_single(self) -> bool {
@@ -111,6 +118,7 @@ impl Kind {
         let mut service = Service { count, exclusive: self == Self::Exclusive, ..Service::default() };
         match self {
             Self::Plain | Self::Exclusive | Self::FixedPort => {}
+            Self::Actors => options.ports[0].name = "actors".into(),
             Self::Volumes => options.volumes = vec!["data".into()],
             Self::Apart => {
                 let apart = Affinity { job: "web".into(), by: "zone".into(), is_anti: true, ..Affinity::default() };
