@@ -406,8 +406,8 @@ def a_cancellation_ends_a_handler_that_throws_before_its_first_await(stack):
     until("it has ended", lambda: cairn.json("workflow", "status", early)["state"] == "cancelled")
     same(it.attach(early).status, 409)
     # A compensation that throws is retried.
-    late = it.send("Box/a/run", ["try", ["sleep", 3_600_000]], ["crash", "late", 2], ["add", "n", 1])
-    until("it sleeps", lambda: " until " in cairn.json("workflow", "status", late)["waits_for"])
+    late = it.send("Box/a/run", ["try", ["sleep", 3_600_000]], ["crash", "late", 2], ["add", "n", 1], once="late")
+    until("it sleeps", lambda: "sleep" in cairn.json("workflow", "status", late)["waits_for"])
     cairn.cancel(late)
     same(it.attach(late).json[-1], 2)
 
