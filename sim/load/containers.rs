@@ -31,6 +31,8 @@ const PORT: u16 = 8_080;
 const ENDS: &str = "sim 3000 0";
 const COMMAND_MAX: Duration = Duration::from_secs(20);
 const SETTLED_MAX: Duration = Duration::from_secs(900);
+/// These take longer than the leader's pause between two decisions.
+const SETTLED_POLLS: u32 = 5;
 const UNBROKEN: &str = "an update breaks neither a name nor a published port";
 
 #[derive(Clone, Copy, Debug)]
@@ -285,10 +287,17 @@ async fn roll_out(
     check: impl Fn(&Result<Calls, String>),
 ) -> Result<Calls, BoxError> {
     let (label, patience) = (put(client, FRONT, command, 2, rng, |_, _, _| {}).await?, Patience::begin(SETTLED_MAX));
+    let mut settled_polls = 0;
     loop {
-        let live: Vec<_> =
-            client.get_job(FRONT).await?.instances.into_iter().filter(|it| !task::is_ended(it)).collect();
-        let (is_settled, calls) = (live.len() == 2 && live.iter().all(publish::is_fit), call(cluster, FRONT, PORT));
+        let reply = client.get_job(FRONT).await?;
+        let live: Vec<_> = reply.instances.into_iter().filter(|it| !task::is_ended(it)).collect();
+        // Just after a version is good, its port may begin to return to a worker that had it earlier.
+        let job = reply.job.unwrap_or_default();
+        let stays = job.good_version == job.version && job.status.is_none_or(|status| status.returns_to == 0);
+        settled_polls =
+            if stays && live.len() == 2 && live.iter().all(publish::is_fit) { settled_polls + 1 } else { 0 };
+        let is_settled = settled_polls >= SETTLED_POLLS;
+        let calls = call(cluster, FRONT, PORT);
         check(&calls);
         match calls {
             Ok(calls) if is_settled && calls.labels.iter().eq([&label]) && !calls.open_on.is_empty() => {
