@@ -6,9 +6,12 @@ use std::time::Duration;
 
 use cairn::actor::{Actor, ActorError, Application, Child, Context, Setup, Strategy, Supervisor, System};
 use cairn::workflow::{Host, Object, ObjectType, Run, Stop};
+use tokio::sync::Notify;
 
 /// While this is set, the application's check fails, and so do some orders.
 static IS_BROKEN: AtomicBool = AtomicBool::new(true);
+/// Ends the handlers that hang. Otherwise the repaired cluster would list them as stuck.
+static REPAIRED: Notify = Notify::const_new();
 
 async fn order(run: Run, input: String) -> Result<String, Stop> {
     let attempts = AtomicU32::new(0);
@@ -36,8 +39,12 @@ impl Actor for Clerk {
 
     async fn handle(&mut self, message: String, _: &mut Context<Self>) -> Result<(), ActorError> {
         match &*message {
-            "repair" => IS_BROKEN.store(false, SeqCst),
-            "hang" => std::future::pending().await,
+            "repair" => {
+                IS_BROKEN.store(false, SeqCst);
+                REPAIRED.notify_waiters();
+            }
+            "hang" if IS_BROKEN.load(SeqCst) => REPAIRED.notified().await,
+            "hang" => {}
             _ => return Err(ActorError::new(message)),
         }
         Ok(())
