@@ -454,6 +454,11 @@ impl Core {
         Term(log.term(log.committed).unwrap_or_default())
     }
 
+    /// Whether this member knows a leader. Without one, raft-rs drops requests for a read index.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.raw.raft.leader_id != 0
+    }
+
     /// The last index that is durable on this member.
     pub(crate) fn persisted(&self) -> Index {
         Index(self.raw.raft.raft_log.persisted)

@@ -58,6 +58,8 @@ pub struct Reads {
     counter: u64,
     /// The term of the last committed entry when the rounds in flight began.
     term: Term,
+    /// Whether this member knew a leader then.
+    has_leader: bool,
     /// The timeout after which a round is retried. It backs off, or no round would complete on a high-latency network.
     patience: Duration,
     /// The lease's duration from the start of a round; `None` if lease reads are disabled.
@@ -86,6 +88,7 @@ impl Reads {
             confirmed: BTreeMap::new(),
             counter: 0,
             term: Term(0),
+            has_leader: false,
             patience: PATIENCE_MIN,
             span,
             lease: None,
@@ -107,7 +110,7 @@ impl Reads {
         if self.waiting.is_empty() && self.rounds.is_empty() {
             return;
         }
-        self.follow_term(core.committed_term());
+        self.follow_leader(core.committed_term(), core.has_leader());
         if self.waiting.is_empty() {
             return;
         }
@@ -154,9 +157,11 @@ impl Reads {
         }
     }
 
-    /// Requeues the reads in flight once a new leader can answer. They went to the old leader, or were dropped.
-    fn follow_term(&mut self, term: Term) {
-        if std::mem::replace(&mut self.term, term) != term {
+    /// Requeues the reads in flight once a new leader can answer, or the old one is back. They went to the old leader,
+    /// or were dropped.
+    fn follow_leader(&mut self, term: Term, has_leader: bool) {
+        let had_leader = std::mem::replace(&mut self.has_leader, has_leader);
+        if std::mem::replace(&mut self.term, term) != term || has_leader && !had_leader {
             self.waiting.extend(std::mem::take(&mut self.rounds).into_values().flat_map(|round| round.readers));
             self.patience = PATIENCE_MIN;
         }
@@ -257,6 +262,18 @@ mod tests {
         let shortest = (ELECTION_TIMEOUT_MIN - TICK).as_secs_f64() / (1.0 + drift);
         assert!(longest <= shortest, "{longest} > {shortest}");
         assert!(longest > 0.99 * shortest, "{longest} is much less than {shortest}");
+    }
+
+    #[test]
+    fn reads_are_sent_again_when_the_same_leader_is_back() {
+        let mut reads = Reads::new((NodeId(1), Incarnation(1)), None, Arc::new(()));
+        reads.follow_leader(Term(3), false);
+        reads.add(oneshot::channel().0);
+        reads.ask(None, Monotonic::default()).expect("no round is in flight");
+        reads.follow_leader(Term(3), false);
+        assert_eq!((reads.waiting.len(), reads.rounds.len()), (0, 1));
+        reads.follow_leader(Term(3), true);
+        assert_eq!((reads.waiting.len(), reads.rounds.len()), (1, 0));
     }
 
     #[test]
