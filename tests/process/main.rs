@@ -251,8 +251,10 @@ fn leadership_moves_on_request_and_a_removed_member_ends() {
     fails(2, &["\"0\"", "from 1 to"], &["cluster", "--endpoints", &last, "transfer-leader", "0"]);
     let frozen = &nodes[at(next)];
     frozen.signal("-STOP");
+    let kept = run(&["cluster", "--endpoints", &last, "remove", &(6 - leader - next).to_string()]);
     let refused = run(&["cluster", "--endpoints", &last, "transfer-leader", &to]);
     frozen.signal("-CONT");
+    assert!(text(&kept.stderr).contains("which is no majority"), "{kept:?}");
     assert!(text(&refused.stderr).contains("does not answer the leader"), "{refused:?}");
     let moved = run(&["cluster", "--endpoints", &last, "transfer-leader", &to]);
     assert_eq!(text(&moved.stdout), format!("member {to} leads\n"), "{}", text(&moved.stderr));

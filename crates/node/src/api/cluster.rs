@@ -21,6 +21,7 @@ use cairn_raft::log::Identity;
 use cairn_server::forward::{not_done, not_leader};
 use cairn_server::{Caller, Server, forward, internal};
 use cairn_state::{credential, executor, format, member, task};
+use futures_util::future::join_all;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
@@ -385,7 +386,14 @@ impl ClusterService {
         }
         // The voters must be no older than the view: Raft's status is published after the state has changed.
         self.0.applied_beyond(Index(head.applied_index.saturating_sub(1)), asker.deadline).await?;
-        let status = self.0.raft.status();
+        let mut status = (*self.0.raft.status()).clone();
+        if status.voters.contains(&id) {
+            // Raft counts a voter as active for a second or two after it has failed, and a removal cannot be undone.
+            let staying = status.active.iter().copied().filter(|other| ![id, status.id].contains(other));
+            let staying = staying.filter(|other| status.voters.contains(other));
+            let probes = staying.map(async |other| round_trip(&self.0, other).await.map(|_| other));
+            status.active = join_all(probes).await.into_iter().flatten().collect();
+        }
         controller::check_removal(&status, id).map_err(Status::failed_precondition)?;
         if id == status.id {
             self.0
@@ -526,7 +534,7 @@ impl v1::cluster_server::Cluster for ClusterService {
             && self.0.raft.status().voters.contains(&id)
             && round_trip(&self.0, id).await.is_none()
         {
-            return Err(Status::unavailable(format!("member {id} does not answer the leader; nothing is changed")));
+            return Err(not_done(Code::Unavailable, format!("not done: member {id} does not answer the leader")));
         }
         if !self.0.leads() {
             return Err(Status::unavailable("the leader has changed"));
