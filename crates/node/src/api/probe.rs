@@ -26,7 +26,7 @@ pub const ETCD_VERSION: &str = "3.6.17";
 pub const ETCD_MINOR: &str = "3.6.0";
 
 /// Timeout of a health check's quorum read (also etcd's value).
-const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 
 /// The maximum number of concurrent probes.
 const ASKING_MAX: usize = 64;

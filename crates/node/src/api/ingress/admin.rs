@@ -64,7 +64,7 @@ impl Ingress {
         let path: Vec<&str> = path.iter().map(String::as_str).collect();
         let path = if let ["v3" | "v4", rest @ ..] = &path[..] { rest } else { &path };
         if path == ["health"] {
-            return self.health();
+            return self.health().await;
         }
         let caller = admission::caller_of(&self.server, parts, "/v1/runs").await.map_err(unserved)?;
         let found = match (parts.method.as_str(), path) {

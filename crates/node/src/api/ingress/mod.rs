@@ -186,12 +186,12 @@ impl Ingress {
             return Box::pin(self.administer(parts, &path, body, ingress.as_ref())).await;
         }
         if path == ["restate", "health"] {
-            return self.health();
+            return Box::pin(self.health()).await;
         }
         let caller = admission::caller_of(server, parts, "/v1/runs").await.map_err(unserved)?;
         let service = self.service(path.first().filter(|name| *name != "restate")).await?;
         match route::parse(&parts.method, &path, service.as_ref().map(|it| it.kind() != ServiceKind::Service))? {
-            Route::Health => self.health(),
+            Route::Health => Box::pin(self.health()).await,
             Route::Deploy | Route::Manage { .. } if is_allowed_page => {
                 Err((403, "web pages may not use this route".into()))
             }
@@ -219,13 +219,17 @@ impl Ingress {
         }
     }
 
-    fn health(&self) -> Answer {
+    async fn health(&self) -> Answer {
         if self.health.has_ended() {
             return Err((503, "this member is stopping".into()));
         }
-        match self.server.has_caught_up() && self.server.raft.status().leader.is_some() {
-            true => Ok(document(200, &json!({}))),
-            false => Err((503, "this member knows no leader".into())),
+        if !self.server.has_caught_up() || self.server.raft.status().leader.is_none() {
+            return Err((503, "this member knows no leader".into()));
+        }
+        // A member whose disk hangs still knows its leader, and completes no call.
+        match self.server.read_barrier(self.server.io.clock.now() + super::probe::PATIENCE).await {
+            Ok(_) => Ok(document(200, &json!({}))),
+            Err(_) => Err((503, "this member is not up to date".into())),
         }
     }
 
