@@ -263,6 +263,11 @@ impl Runner for StateRunner {
                 let (worker, epoch) = (word(&mut args, "worker")?.parse()?, number(&mut args, "epoch")?.unwrap_or(1));
                 Kind::ReportHealth(v1::ReportHealth { worker, epoch, changes: vec![change], ..Default::default() })
             }
+            "suspect" => {
+                let peer = Some(v1::suspicion::Peer::Worker(word(&mut args, "worker")?.parse()?));
+                let suspicion = v1::Suspicion { peer, is_suspect: true, renewed_ms: self.time, last_index: 0 };
+                Kind::SetSuspicions(v1::SetSuspicions { suspicions: vec![suspicion] })
+            }
             "drain" => Kind::SetWorkerStatus(v1::SetWorkerStatus {
                 worker: word(&mut args, "id")?.parse()?,
                 status: v1::WorkerStatus::Draining.into(),

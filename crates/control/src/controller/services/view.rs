@@ -18,7 +18,7 @@ use cairn_state::table::View;
 use cairn_state::volume::drain;
 use cairn_state::{format, job, service, task, template, volume, worker};
 
-use super::{Condition, condition, fit};
+use super::{Condition, condition, fit, suspects};
 use crate::controller::Workers;
 use crate::scheduler::{Obstacle, Unfit, obstacle};
 
@@ -277,7 +277,7 @@ impl<'a> ServiceView<'a> {
         self.instances[first..].iter().take_while(move |seen| seen.instance.place == place)
     }
 
-    /// Whether a place has lost its instance to a silent worker, and a replacement that is not healthy yet has room.
+    /// Whether a place's instance is on a silent worker or a suspect, and a replacement that is not healthy yet has room.
     pub(super) fn is_recovering(&self, place: u32) -> bool {
         let Cluster { workers, now, .. } = self.cluster;
         let lacks_room = |seen: &Seen| {
@@ -286,8 +286,11 @@ impl<'a> ServiceView<'a> {
                 && reasons().all(|reason| reason.is_some())
                 && reasons().any(|reason| reason.is_some_and(|it| it.is_lack_of_room()))
         };
-        self.in_place(place).any(|seen| seen.may_return() && !service::is_single(&seen.task))
-            && !self.in_place(place).any(|seen| seen.counts() && (seen.is_healthy() || lacks_room(seen)))
+        let is_on_suspect = |seen: &Seen| self.cluster.worker(seen.worker).is_some_and(suspects::may_be_gone);
+        let is_away = |seen: &Seen| seen.may_return() || seen.counts() && is_on_suspect(seen);
+        let serves = |seen: &Seen| seen.is_healthy() && !is_on_suspect(seen);
+        self.in_place(place).any(|seen| is_away(seen) && !service::is_single(&seen.task))
+            && !self.in_place(place).any(|seen| seen.counts() && (serves(seen) || lacks_room(seen)))
     }
 
     /// The task that a new instance would be, with the present state of its volume.
