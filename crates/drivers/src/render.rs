@@ -64,9 +64,9 @@ pub fn serve() -> io::Result<()> {
     io::stdout().write_all(&answer).and_then(|()| io::stdout().flush())
 }
 
-/// Renders a template with placeholders in a child of this program, and returns the warnings.
-pub fn try_out(template: &cairn_model::proto::v1::Template) -> Vec<String> {
-    cairn_worker::template::trial::warnings(vec![template.clone()], &|job| in_child(&std::env::current_exe()?, job))
+/// Renders a step's templates with placeholders in a child of this program, and returns the warnings.
+pub fn try_out(step: &cairn_model::proto::v1::JobStep) -> Vec<String> {
+    cairn_worker::template::trial::warnings(step, &|job| in_child(&std::env::current_exe()?, job))
 }
 
 /// Parses a template. The parser recurses, at worst for each byte.

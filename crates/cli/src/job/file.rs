@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use cairn_jobs::change::{keep_count, new_files};
-use cairn_jobs::file::{self, Draft, vars};
+use cairn_jobs::file::{self, Draft, Origin as _, vars};
 use cairn_model::error::{Context, Fault};
 use cairn_model::limits::JOB_SPEC_BYTES_MAX;
 use cairn_model::proto::v1::{JobSpec, JobStep, PutJob};
@@ -112,7 +112,11 @@ impl Local {
     /// Parses `text`, as if it was read from `path`.
     pub(crate) fn parse(text: &str, path: &Path, vars: &[(String, String)]) -> Result<Self, Fault> {
         let origin = Beside::file(path);
-        Ok(Self { draft: file::read_job(text, &origin, vars, None)?, sources: origin.sources.take() })
+        let draft = file::read_job(text, &origin, vars, None)?;
+        for warning in draft.spec.steps.iter().flat_map(cairn_drivers::render::try_out) {
+            origin.warn(warning);
+        }
+        Ok(Self { draft, sources: origin.sources.take() })
     }
 
     /// Completes and checks the specification; see [`package::pin`]. The client is in the job's namespace.

@@ -49,9 +49,7 @@ impl Origin for Beside {
     }
 
     fn check_template(&self, template: &Template) -> Result<(), String> {
-        render::check_syntax(&template.name, &template.text)?;
-        render::try_out(template).into_iter().for_each(|text| self.warn(text));
-        Ok(())
+        render::check_syntax(&template.name, &template.text)
     }
 
     fn read_vm_file(&self, vm: &VmSpec, part: Part, path: &Path) -> Result<File, Fault> {

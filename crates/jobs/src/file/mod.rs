@@ -55,7 +55,7 @@ pub trait Origin {
     fn read_text(&self, path: &Path) -> Result<String, Fault>;
     /// Makes a program's path absolute, because a task runs in a directory of its own.
     fn find_program(&self, path: &str) -> Result<String, Fault>;
-    /// Checks a template's syntax, and warns of names that seem mistyped.
+    /// Checks a template's syntax.
     fn check_template(&self, template: &Template) -> Result<(), String>;
     /// Checks and hashes a file of a VM.
     fn read_vm_file(&self, vm: &vm::VmSpec, part: vm::Part, path: &Path) -> Result<File, Fault>;

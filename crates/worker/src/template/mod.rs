@@ -59,7 +59,7 @@ pub fn run_job(job: &[u8]) -> io::Result<Vec<u8>> {
     let keys: Keys = Arc::new(job.keys.into_iter().map(|key| (key.name, key.value)).collect());
     let env: Vec<_> = job.env.into_iter().map(|it| (it.name, it.value)).collect();
     let texts = job.templates.iter().map(|template| match job.is_check {
-        true if job.is_trial => Ok(trial::run(template)),
+        true if job.is_trial => Ok(trial::run(template, &env)),
         true => check_syntax(&template.name, &template.text).map(|()| String::new()),
         false if binary_file(template, &job.secrets).is_some() => Ok(String::new()),
         false => render_one(template, &keys, &job.secrets, (&job.namespace, &env), job.is_strict),

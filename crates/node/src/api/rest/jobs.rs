@@ -147,10 +147,12 @@ fn parse(text: &str, name: &str, vars: &str, launcher: Option<&dyn Launcher>) ->
     let templates =
         Vec::from_iter(draft.spec.steps.iter().flat_map(|step| &step.options).flat_map(|it| it.templates.clone()));
     if let Some(launcher) = launcher.filter(|_| !templates.is_empty()) {
-        if let Some(error) = cairn_worker::template::find_error(launcher, templates.clone()) {
+        if let Some(error) = cairn_worker::template::find_error(launcher, templates) {
             return Err(Fault::new(error));
         }
-        trial::warnings(templates, &|job| launcher.render_isolated(job)).into_iter().for_each(|it| origin.warn(it));
+        for step in &draft.spec.steps {
+            trial::warnings(step, &|job| launcher.render_isolated(job)).into_iter().for_each(|it| origin.warn(it));
+        }
     }
     Ok((draft, origin.warnings.take()))
 }
