@@ -104,6 +104,7 @@ pub fn harms(spec: &JobSpec, reply: &GetJobReply) -> Vec<String> {
         warnings.push(format!("{name} has backups, and this ends them; those in its repository stay"));
     }
     warnings.extend(harms_to_addresses(&before, spec));
+    warnings.extend(renamed_images(&before, spec));
     let loss = match () {
         () if before.service.is_some() => Some("all its instances are stopped"),
         () => (!before.schedule.is_empty()).then_some("its schedule ends"),
@@ -124,6 +125,25 @@ pub fn harms(spec: &JobSpec, reply: &GetJobReply) -> Vec<String> {
             "timeout ends every instance after {:?}, healthy or not, and so all at once{instead}",
             Duration::from_millis(millis)
         ));
+    }
+    warnings
+}
+
+/// The warnings about pinned images whose tag was replaced all through an export, as `sed` does. A pull never gives
+/// that result, because a job keeps its tag for the same content.
+fn renamed_images(before: &JobSpec, spec: &JobSpec) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (old, new) in before.steps.iter().zip(&spec.steps) {
+        let old = old.options.as_ref().and_then(TaskOptions::image);
+        let new = new.options.as_ref().and_then(TaskOptions::image);
+        let Some((old, new)) = old.zip(new) else { continue };
+        let was_pulled = spec.images.iter().any(|config| config.digest == new.digest);
+        if !was_pulled && old.digest == new.digest && old.name != new.name {
+            warnings.push(format!(
+                "{0} still has the content of {1}; if you have edited an export, remove image.pinned to pull {0}",
+                new.name, old.name
+            ));
+        }
     }
     warnings
 }

@@ -37,7 +37,7 @@ pub struct Pull {
 enum PullPolicy {
     /// Once in each command
     Always,
-    /// Only if no job of the namespace has that tag
+    /// Only if no job of the namespace has that tag, and no earlier version of this job
     Missing,
 }
 

@@ -34,7 +34,8 @@ fn own_namespace(client: &Client) -> Client {
     client.in_namespace(namespace::of(&client.qualified("")))
 }
 
-/// What a registry's tag means in this job, or else in the job of its namespace that was changed last.
+/// What a registry's tag means in this job, or else in the job of its namespace that was changed last, or else in an
+/// earlier version of this job.
 pub(crate) async fn by_tag(client: &Client, job: &str, file: &ImageFile) -> Result<Option<PulledImage>, Failure> {
     if registry::is_local(&file.name) {
         return Ok(None);
@@ -47,7 +48,12 @@ pub(crate) async fn by_tag(client: &Client, job: &str, file: &ImageFile) -> Resu
         let (row, spec) = summary.job.as_ref().zip(summary.spec.as_ref())?;
         Some(((row.name == job, row.updated_ms), spec, images(spec).find(is_meant)?))
     });
-    Ok(found.max_by_key(|(rank, ..)| *rank).map(|(_, spec, image)| pulled(spec, image)))
+    if let Some((_, spec, image)) = found.max_by_key(|(rank, ..)| *rank) {
+        return Ok(Some(pulled(spec, image)));
+    }
+    let versions = client.get_job(job).await?.versions;
+    let mut earlier = versions.iter().rev().flat_map(|version| &version.spec);
+    Ok(earlier.find_map(|spec| Some(pulled(spec, images(spec).find(is_meant)?))))
 }
 
 /// The image with a digest, if a job of the namespace has it and the cluster all its layers.
