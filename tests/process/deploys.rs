@@ -41,6 +41,7 @@ fn a_newer_apply_stops_an_older_one() {
     let deploys = pipeline.json("deploy list -n shop");
     let seen = deploys.as_array().unwrap().iter().map(|it| format!("{} {}", it["note"], it["state"]).replace('"', ""));
     assert_eq!(Vec::from_iter(seen), ["new succeeded", "broken failed", "old superseded"]);
+    assert!(deploys[1]["result"].as_str().unwrap().contains("it needs none"), "{deploys}");
 }
 
 #[test]
@@ -65,18 +66,19 @@ fn an_apply_does_not_undo_later_commands() {
     let root = cluster.root();
     let tagged = format!("env.TAG = '{{var:tag}}'\n{SERVICE}");
     write(&cluster, "jobs/early", &tagged);
-    let gate = format!("until [ {{var:tag}} = 1 -o -e {} ]; do sleep 0.1; done", cluster.path("open"));
+    let gate = format!("until [ {{var:tag}} != 2 -o -e {} ]; do sleep 0.1; done", cluster.path("open"));
     write(&cluster, "jobs/gate", &format!("needs = ['early']\ncommand = ['sh', '-c', '{gate}']"));
-    for name in ["fixed", "stopped", "scaled"] {
+    for name in ["fixed", "stopped", "scaled", "reverted"] {
         write(&cluster, &format!("jobs/{name}"), &format!("needs = ['gate']\ncount.initial = 1\n{tagged}"));
     }
     let apply = |tag: u32| format!("apply {} --var tag={tag}", cluster.path("jobs"));
+    root.does(&apply(0));
     root.does(&apply(1));
     let output = std::thread::scope(|scope| {
         let applying = scope.spawn(|| root.runs(&apply(2)));
-        until("the apply waits", || root.json("job status gate")["version"] == 2);
+        until("the apply waits", || root.json("job status gate")["version"] == 3);
         root.does(&format!("job run {} --var tag=hotfix", cluster.path("jobs/fixed.toml")));
-        for command in ["job stop stopped", "job stop early", "job scale scaled 2"] {
+        for command in ["job stop stopped", "job stop early", "job scale scaled 2", "job revert reverted"] {
             root.does(command);
         }
         fs::write(cluster.path("open"), "").unwrap();
@@ -84,10 +86,56 @@ fn an_apply_does_not_undo_later_commands() {
     });
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(text(&output.stderr).contains("early has been stopped or changed"), "{output:?}");
-    for (job, tag) in [("fixed", "hotfix"), ("stopped", "1"), ("scaled", "2")] {
+    for (job, tag) in [("fixed", "hotfix"), ("stopped", "1"), ("scaled", "2"), ("reverted", "0")] {
         assert!(root.does(&format!("job export {job}")).contains(&format!("TAG = \"{tag}\"")), "{job}: {output:?}");
     }
     root.does(&apply(2));
+}
+
+#[test]
+fn a_newer_apply_waits_for_the_migration_of_an_older_one() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    let gate = format!(
+        "until [ -e {} ]; do sleep 0.1; done; echo {{var:tag}} >> {}",
+        cluster.path("open"),
+        cluster.path("log")
+    );
+    write(&cluster, "jobs/migrate", &format!("command = ['sh', '-c', '{gate}']"));
+    write(&cluster, "jobs/web", &format!("needs = ['migrate']\nenv.TAG = '{{var:tag}}'\n{SERVICE}"));
+    let apply = |tag: &str| root.runs(&format!("apply {} --var tag={tag}", cluster.path("jobs")));
+    let newer = std::thread::scope(|scope| {
+        let older = scope.spawn(|| apply("old"));
+        until("the migration has begun", || root.runs("job status migrate").status.success());
+        let newer = scope.spawn(|| apply("new"));
+        assert_eq!(older.join().unwrap().status.code(), Some(6));
+        fs::write(cluster.path("open"), "").unwrap();
+        newer.join().unwrap()
+    });
+    assert!(newer.status.success(), "{newer:?}");
+    assert_eq!(fs::read_to_string(cluster.path("log")).unwrap(), "old\nnew\n");
+    assert!(root.does("job export web").contains("TAG = \"new\""));
+}
+
+#[test]
+fn a_scale_during_an_update_fails_no_deploy() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    let health = format!("health.exec = ['test', '-e', '{}{{var:tag}}']", cluster.path("open"));
+    write(&cluster, "jobs/api", &format!("count.initial = 1\n{health}\n{SERVICE}"));
+    write(&cluster, "jobs/web", &format!("needs = ['api']\nenv.TAG = '{{var:tag}}'\n{SERVICE}"));
+    let apply = |tag: u32| root.does(&format!("apply {} --var tag={tag}", cluster.path("jobs")));
+    let has_version = |version: u64| root.json("job status api")["version"] == version;
+    fs::write(cluster.path("open1"), "").unwrap();
+    apply(1);
+    std::thread::scope(|scope| {
+        scope.spawn(|| apply(2));
+        until("the update has begun", || has_version(2));
+        scope.spawn(|| root.does("job scale api 2"));
+        until("the service is scaled", || has_version(3));
+        fs::write(cluster.path("open2"), "").unwrap();
+    });
+    assert_eq!(root.json("job status web")["version"], 2);
 }
 
 #[test]

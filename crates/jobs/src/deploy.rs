@@ -48,7 +48,8 @@ pub fn result(change: &JobChange, now: &GetJobReply) -> Option<(DeployState, Str
     };
     let outcome = rollout::outcome(job, now, (version, goal), change.last_attempt)?;
     let why = if outcome.why.is_empty() { String::new() } else { format!(": {}", outcome.why) };
-    let is_replaced = job.version != version && job.gone_back_from != version;
+    let awaited = rollout::after_scales(now, (version, goal));
+    let is_replaced = job.version != awaited && job.gone_back_from != awaited;
     let state = if is_replaced { DeployState::Superseded } else { state(outcome.is_success) };
     Some((state, format!("version {version} {}{why}", label(outcome.result))))
 }

@@ -80,11 +80,34 @@ pub fn is_held(job: &Job, reply: &GetJobReply) -> bool {
     awaits_promotion(job, &spec) && job.good_version != job.version && proven >= canaries.min(wanted(job, &spec)).max(1)
 }
 
+/// The version that stands for `version` after the scales that have followed it, so that an autoscaler fails no deploy.
+/// One scale does replace another, and a scale to 0 ends an update.
+pub fn after_scales(reply: &GetJobReply, (mut version, goal): (u64, Goal)) -> u64 {
+    let spec_of = |number: u64| reply.versions.iter().find(|it| it.version == number)?.spec.as_ref();
+    let is_scale = |number: u64| {
+        let Some((before, after)) = spec_of(number - 1).zip(spec_of(number)) else { return false };
+        let Some(count) = after.service.as_ref().map(|service| service.count) else { return false };
+        let mut scaled = before.clone();
+        if let Some(service) = &mut scaled.service {
+            service.count = count;
+        }
+        count > 0 && scaled == *after
+    };
+    if goal == Goal::Update && version > 0 && is_scale(version) {
+        return version;
+    }
+    while is_scale(version + 1) {
+        version += 1;
+    }
+    version
+}
+
 /// `None` while the wait goes on. Attempts up to the token `before` predate it, so their failures do not count.
 pub fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), before: u64) -> Option<Outcome> {
     let failure = |result, why: &str| Some(Outcome { result, why: why.into(), is_success: false });
     let success = |result, why: String| Some(Outcome { result, why, is_success: true });
     let (name, spec) = (&job.name, newest(reply));
+    let version = after_scales(reply, (version, goal));
     if job.version != version {
         let why = reply.versions.last().and_then(|now| now.why.split_once(": ")).map_or("", |(_, why)| why);
         return match job.gone_back_from == version {

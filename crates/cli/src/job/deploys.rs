@@ -1,4 +1,4 @@
-//! `cairn deploy`, and the recording of `cairn job run`.
+//! `cairn deploy`, and the recording of `cairn job run` and `cairn job revert`.
 
 use cairn_jobs::deploy::result_text;
 use cairn_model::limits::DEPLOYS_KEPT;

@@ -10,7 +10,7 @@ use cairn_model::rules::service::release::Target;
 use cairn_model::rules::service::{hook_command, volume_names};
 use serde_json::json;
 
-use super::{await_run, find, moments, newest, rollout, run, service};
+use super::{Tracking, await_run, find, moments, newest, rollout, run, run_tracked, service};
 use crate::{Connection, Failure, output};
 
 /// Gives a job a verb, and waits for what follows from it.
@@ -59,13 +59,16 @@ pub(super) async fn revert(
     if wanted != job.good_version && wanted != job.version {
         crate::package::check_stored(&client, &spec).await?;
     }
+    let tracking = Tracking::Own("");
     if !is_in_apply {
-        return run(connection, spec, Some(job.version), &Vec::new()).await;
+        return run_tracked(connection, spec, Some(job.version), &Vec::new(), tracking).await;
     }
     let after = rollout::newest_event(&client, name).await?;
     let revert = RevertJob { name: name.into(), version: version.unwrap_or(0), migrates, replaces: Some(job.version) };
     let done = client.revert_job(revert).await?;
-    rollout::wait(connection, &client, name, (done.version, Goal::of_put(done.changed, job.stopped)), after).await
+    let goal = Goal::of_put(done.changed, job.stopped);
+    tracking.record(&client, cairn_jobs::deploy::change(&job.name, &reply, done, Some(goal))).await;
+    rollout::wait(connection, &client, name, (done.version, goal), after).await
 }
 
 /// Says what a revert does to a service's count, and with its migration.

@@ -24,6 +24,7 @@ use serde_json::json;
 
 use self::plan::{Action, Item, Plan};
 use self::record::Record;
+use super::Report;
 use super::deploys::{Note, SUPERSEDED, Tracking};
 use super::file::{Pull, Vars};
 use crate::{Connection, Failure, Output, output, upload};
@@ -98,6 +99,11 @@ impl Apply {
         let folder = plan::folder(self, &client).await?;
         if self.check {
             let plan = Plan::new(self, &client, folder, files).await?;
+            for name in plan.items.iter().map(Item::name).filter(|name| plan.was_blocked(name)) {
+                tell!(
+                    "warning: an instance of {name} cannot be replaced, so apply may fail; see: cairn job status {name}"
+                );
+            }
             print(connection.output, &plan, None, "");
             return Ok(if plan.rows().all(|(_, action, _)| action == Action::Keep) { 0 } else { CHANGES });
         }
@@ -321,23 +327,41 @@ async fn deploy(client: &Client, record: &Record, item: &Item, unready: Option<&
                 super::rollout::follow(client, item.name(), (item.version, super::Goal::Update), after).await?
             }
         },
-        _ => {
-            let mut spec = item.local.draft.spec.clone();
-            let now = client.get_job(item.name()).await?;
-            others::check_not_overtaken(record, item, &now).await?;
-            let replaces = if item.local.draft.keeps_count { keep_count(&mut spec, &now) } else { item.version };
-            match super::deploy(client, spec, Some(replaces), Tracking::Within(record.id_for(item.name()))).await {
-                Err(Failure::Client(ClientError::Rejected(Reject::Conflict(_))))
-                    if client.get_job(item.name()).await?.job.is_some_and(|job| job.version != replaces) =>
-                {
-                    return Err(Failure::Refused("another deploy has changed it meanwhile; apply again".into()));
-                }
-                report => report?,
-            }
-        }
+        _ => change(client, record, item).await?,
     };
     tell!("{}", report.words);
     if report.is_success { confirm(client, item.name()).await } else { Err(Failure::Refused(report.words)) }
+}
+
+/// Gives a job its file's specification, and waits for the result.
+async fn change(client: &Client, record: &Record, item: &Item) -> Result<Report, Failure> {
+    let name = item.name();
+    let mut has_waited = false;
+    loop {
+        let mut spec = item.local.draft.spec.clone();
+        let before = client.get_job(name).await?;
+        others::check_not_overtaken(record, item, &before).await?;
+        let earlier_run = others::blocking_run(&spec, &before);
+        let replaces = if item.local.draft.keeps_count { keep_count(&mut spec, &before) } else { item.version };
+        let conflict = match super::deploy(client, spec, Some(replaces), Tracking::Within(record.id_for(name))).await {
+            Err(conflict @ Failure::Client(ClientError::Rejected(Reject::Conflict(_)))) => conflict,
+            report => return report,
+        };
+        let now = client.get_job(name).await?;
+        if now.job.as_ref().is_some_and(|job| job.version != replaces) {
+            // A scale has come between the read and the put.
+            if item.local.draft.keeps_count && !others::differs(&newest(&before), &now) {
+                continue;
+            }
+            return Err(Failure::Refused("another deploy has changed it meanwhile; apply again".into()));
+        }
+        let Some(run) = earlier_run else { return Err(conflict) };
+        if !has_waited {
+            tell!("{name} waits for its run {run} to end; to end that: cairn job stop {name}, and apply again");
+            has_waited = true;
+        }
+        others::await_end(client, name, run).await?;
+    }
 }
 
 fn print(output: Output, plan: &Plan, results: Option<&Results>, deploy: &str) {

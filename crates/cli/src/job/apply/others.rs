@@ -1,20 +1,31 @@
 //! Notices what other commands do to a folder's jobs while it is applied. A later command wins, as a later apply does.
 
+use std::time::Duration;
+
 use cairn_jobs::change::{is_same, keep_count};
 use cairn_jobs::status::newest;
-use cairn_model::proto::v1::{GetJobReply, JobSpec};
+use cairn_model::proto::v1::{GetJobReply, JobSpec, RunPhase};
 use cairn_sdk::client::Client;
 
 use super::plan::{Action, Item};
 use super::record::Record;
 use super::{Results, is_ready};
 use crate::Failure;
+use crate::job::LOOK;
 
-/// Refuses to undo a stop or a deploy of the job that has come since this apply began.
+/// A put also stops a run that has fitted nowhere for long, so it is repeated this often while that run lives.
+const PUT_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Refuses to undo a stop, a revert or a deploy of the job that has come since this apply began.
 pub(super) async fn check_not_overtaken(record: &Record, item: &Item, now: &GetJobReply) -> Result<(), Failure> {
     let skipped = |why: String| Err(Failure::Refused(format!("skipped, because {why}; to undo that, apply again")));
     if was_stopped(now) && item.at_start.job.as_ref().is_some_and(|job| !job.stopped) {
         return skipped("it was stopped after this apply began".into());
+    }
+    // A revert from the dashboard stores no deploy, but it marks the versions that it leaves.
+    let first = item.at_start.job.as_ref().map_or(0, |job| job.version);
+    if now.versions.iter().any(|it| it.version >= first && it.was_reverted) {
+        return skipped("it was reverted after this apply began".into());
     }
     // An older apply or a rollback may have changed it too, and those give way.
     if now.job.is_some()
@@ -22,6 +33,26 @@ pub(super) async fn check_not_overtaken(record: &Record, item: &Item, now: &GetJ
         && let Some(deploy) = record.later_deploy_of(item.name()).await?
     {
         return skipped(format!("the later deploy {} of {} has changed it", deploy.id, deploy.author));
+    }
+    Ok(())
+}
+
+/// The live run, such as the migration of an older apply, for which the cluster refuses to run this specification.
+pub(super) fn blocking_run(spec: &JobSpec, now: &GetJobReply) -> Option<u64> {
+    if spec.service.is_some() || !spec.schedule.is_empty() || spec.overlap {
+        return None;
+    }
+    now.runs.iter().find(|run| run.phase() == RunPhase::Running).map(|run| run.run)
+}
+
+/// Waits until a run has ended, or it is time for the next put.
+pub(super) async fn await_end(client: &Client, job: &str, run: u64) -> Result<(), Failure> {
+    for _ in 0..PUT_INTERVAL.as_millis() / LOOK.as_millis() {
+        let runs = client.get_job(job).await?.runs;
+        if !runs.iter().any(|it| it.run == run && it.phase() == RunPhase::Running) {
+            break;
+        }
+        client.pause(LOOK).await;
     }
     Ok(())
 }
@@ -48,7 +79,7 @@ fn was_stopped(now: &GetJobReply) -> bool {
 }
 
 /// Whether more than its count differs.
-fn differs(spec: &JobSpec, now: &GetJobReply) -> bool {
+pub(super) fn differs(spec: &JobSpec, now: &GetJobReply) -> bool {
     let mut spec = spec.clone();
     keep_count(&mut spec, now);
     !is_same(&spec, &newest(now))

@@ -101,13 +101,13 @@ pub(super) fn folder_name(text: &str) -> Result<String, String> {
     }
 }
 
+/// The failure has the last error, so that the stored deploy names a cause.
 fn refuse_any(errors: &[String]) -> Result<(), Failure> {
-    errors.iter().for_each(|error| tell!("error: {error}"));
-    if errors.is_empty() {
-        Ok(())
-    } else {
-        Err(Failure::Refused("the folder cannot be applied; nothing is changed".into()))
+    let Some((last, others)) = errors.split_last() else { return Ok(()) };
+    for error in others {
+        tell!("error: {error}");
     }
+    Err(Failure::Refused(format!("{last}\nThe folder cannot be applied; nothing is changed.")))
 }
 
 /// The job files of a folder.
