@@ -43,6 +43,34 @@ fn a_version_whose_singleton_fails_or_hangs_is_rolled_back() {
 }
 
 #[test]
+fn a_version_whose_singleton_fails_just_after_its_start_is_rolled_back() {
+    struct Ticker;
+    impl Actor for Ticker {
+        type Message = ();
+        type Reply = ();
+
+        async fn started(&mut self, context: &mut Context<Self>) -> Result<(), ActorError> {
+            context.after(Duration::from_millis(200), ());
+            Ok(())
+        }
+
+        async fn handle(&mut self, (): (), _: &mut Context<Self>) -> Result<(), ActorError> {
+            Err(ActorError::new("no database"))
+        }
+    }
+    async fn bad(system: System) -> Result<(), Error> {
+        let tree = Supervisor::new("shop", Strategy::OneForOne).child(Child::singleton("leader", || Ticker));
+        system.supervise(tree).await.map(drop)
+    }
+    simulate([0], |sim| async move {
+        let mut nodes = [sim.node("a", version(&Log::default(), true)).await];
+        let why = sim.deploy(&mut nodes, bad).await.unwrap_err();
+        assert!(why.contains("no database"), "{why}");
+        assert_eq!(ask(&nodes[0], "leader@global", Do::Add(1)).await, Ok(1));
+    });
+}
+
+#[test]
 fn a_version_that_cannot_read_saved_states_is_rolled_back() {
     for pause in [seconds(0), seconds(60)] {
         simulate(0..2, move |sim| async move {

@@ -27,6 +27,11 @@ impl Control {
         lock(&self.status).is_closed
     }
 
+    /// How its last life has ended, once no other will follow.
+    pub(in crate::actor) fn final_exit(&self) -> Option<Exit> {
+        self.if_tied(|ties| ties.last_exit.clone()).filter(|_| self.is_closed())
+    }
+
     pub(in crate::actor) fn is_running(&self) -> bool {
         lock(&self.status).is_running
     }

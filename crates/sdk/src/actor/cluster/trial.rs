@@ -27,13 +27,15 @@ use super::{Cluster, activation};
 use crate::actor::cell::AnyCell;
 use crate::actor::life::{START_TIMEOUT, STOP_TIMEOUT};
 use crate::actor::system::Core;
-use crate::actor::{Error, ErrorKind, System, lock, supervisor};
+use crate::actor::{Error, ErrorKind, Exit, System, lock, supervisor};
 use crate::client::with_prefix;
 
 /// How long a holder may take beyond the actor's stop timeout. One that is lost meanwhile has lost its lease by then.
 const HAND_OVER_MARGIN: Duration = Duration::from_secs(10);
 /// How long a holder waits for a virtual actor's deferred replies, as in a shutdown.
 const REPLY_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a singleton that has started is watched. Its first timer or message may make its supervisor give up.
+const WATCH: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(50);
 /// The actors for a kind's trial are chosen among so many that have saved last.
 const KEYS_READ: i64 = 32;
@@ -132,13 +134,30 @@ impl Trial<'_> {
             }
             let is_late = clock.now() >= *lock(&self.last_hand_over) + patience;
             match outcome {
-                Some(Ok(())) => return Ok(Verdict::Proven(address)),
+                Some(Ok(())) => return self.watch(cell, address).await,
                 Some(Err(why)) => return Ok(Verdict::Failed(why)),
                 None if control.is_closed() => return Err(Error::unavailable(format!("{address} was stopped"))),
                 None if is_late => return Ok(not_handed_over(&address)),
                 None => self.pause().await?,
             }
         }
+    }
+
+    /// A failure that the supervisor repairs does not count, because a caller's message may be at fault.
+    async fn watch(&self, cell: &dyn AnyCell, address: String) -> Result<Verdict, Error> {
+        let until = self.core.io.clock.now() + WATCH;
+        while self.core.io.clock.now() < until {
+            if let Some(exit) = cell.control().final_exit() {
+                if matches!(exit, Exit::Failed(_)) {
+                    return Ok(Verdict::Failed(format!(
+                        "{address} has started, and its supervisor has given up: {exit}"
+                    )));
+                }
+                break;
+            }
+            self.pause().await?;
+        }
+        Ok(Verdict::Proven(address))
     }
 
     async fn try_kind(&self, kind: &str) -> Result<Verdict, Error> {
