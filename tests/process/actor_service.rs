@@ -1,4 +1,4 @@
-//! A service with a singleton and a kind. The one that its argument names cannot start. `actors.rs` deploys it.
+//! A service with a singleton and a kind. Those that its arguments name cannot start. `actors.rs` deploys it.
 
 use cairn_sdk::actor::{Actor, ActorError, Child, Context, Strategy, Supervisor, System};
 

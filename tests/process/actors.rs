@@ -294,6 +294,52 @@ fn a_failed_start_that_keeps_an_instance_unhealthy_does_not_wait_for_the_deadlin
 }
 
 #[test]
+fn a_revert_a_restart_and_a_changed_template_keep_the_instance_whose_singleton_runs() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    root.does("auth role add app");
+    root.does("auth role grant app readwrite /cairn/actors/ --prefix");
+    root.does("kv put /bad none");
+    let (program, bad) = (example("actor-service").get_program().to_string_lossy().into_owned(), cluster.path("bad"));
+    let command = format!("command = ['sh', '-c', 'exec {program} {{var:tag}} $(cat $TEMPLATE_DIR/bad {bad})']");
+    let keys = "run = 'always'\nrole = 'app'\nupdate.min_healthy = '1s'\ntemplate.bad.text = '{{ key(\"/bad\") }} '";
+    apply::write(&cluster, "jobs/shop", &format!("{keys}\n{command}"));
+    let deploy = |tag: &str| root.does(&format!("job run {} --var tag={tag}", cluster.path("jobs/shop.toml")));
+    let is_served = || {
+        until("the singleton answers", || text(&root.runs("actor ask leader@global null").stdout).contains("second"));
+    };
+    deploy("first");
+    deploy("second");
+
+    root.does("kv put /bad leader");
+    until("the trial fails", || root.does("job status shop").contains("its actors do not start"));
+    is_served();
+    root.does("kv put /bad none");
+    until("the job has settled", || root.json("actor nodes").as_array().unwrap().len() == 1);
+
+    fs::write(&bad, "leader").unwrap();
+    for verb in ["restart", "revert"] {
+        let output = root.runs(&format!("job {verb} shop"));
+        assert!(!output.status.success() && format!("{output:?}").contains("its actors do not start"), "{output:?}");
+        is_served();
+    }
+}
+
+#[test]
+fn a_node_that_gets_no_trial_for_its_token_is_reported() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    root.does("auth role add app");
+    root.does("auth role grant app readwrite /cairn/actors/ --prefix");
+    let token = root.does("token create --role app");
+    let env = format!("env = {{ CAIRN_TOKEN = '{}', CAIRN_ENDPOINTS = '{}' }}", token.trim(), cluster.server.address);
+    let command = format!("command = [{:?}]", example("actor-service").get_program());
+    apply::write(&cluster, "jobs/shop", &["run = 'always'", "health.exec = ['false']", &env, &command].join("\n"));
+    root.does(&format!("job run {} --detach", cluster.path("jobs/shop.toml")));
+    until("an event names the node", || root.does("events").contains("are not tried; give the job a role"));
+}
+
+#[test]
 fn a_version_whose_actors_cannot_start_is_rolled_back_even_without_a_health_check() {
     let cluster = Secured::start(&[]);
     let root = cluster.root();

@@ -41,7 +41,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeActors, user: &str) 
     if let Change::Put(put) = change {
         let reply = put_node(apply, request, put, rights)?;
         if reply.incarnation > 0 && apply.has(format::ACTOR_TRIALS) {
-            service::trial::note_node(apply, &request.node, put.task, user)?;
+            service::trial::note_node(apply, &request.node, put, user)?;
         }
         return Ok(reply);
     }

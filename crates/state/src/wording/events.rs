@@ -121,6 +121,9 @@ codes! {
     /// The update goes on.
     ActorsUnproven { version: u64, reason: &'a str } = "actors_unproven", "unproven"
         => format!("not all actors of version {version} could be tried: {reason}");
+    /// The node's user may not deploy the job, so it gets no trial. The update goes on.
+    ActorsUntried { version: u64, node: &'a str } = "actors_untried", "unproven"
+        => format!("the actors of version {version} on node {node} are not tried; give the job a role, in place of its own token");
     ActorsFailed { version: u64, reason: &'a str } = "actors_failed", "trial failed"
         => format!("version {version}: {reason}");
 

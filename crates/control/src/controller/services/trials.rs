@@ -1,8 +1,9 @@
-//! A service that runs actor nodes: which instance must show that the new version starts its actors.
+//! A service that runs actor nodes: which instance must show that it starts its actors, in an update, a revert or a restart.
 //!
 //! A standby runs no code of its singleton, and a kind runs none without an activation. So such an instance can be healthy
 //! until its predecessor has stopped, when it is too late for a rollback.
 
+use cairn_model::rules::service::has_old_files;
 use cairn_model::time::ClusterTime;
 use cairn_state::task;
 
@@ -26,11 +27,18 @@ pub struct Trial {
 }
 
 impl ServiceView<'_> {
-    /// Whether an instance has actor nodes, and its release has neither been good nor passed a trial.
+    /// Whether a revert, a restart or a changed template replaces an instance.
+    pub(super) fn awaits_successor(&self, seen: &Seen) -> bool {
+        seen.task.id <= self.job.restart_up_to || has_old_files(&seen.task) || !seen.is_newest && self.is_reverting()
+    }
+
+    /// Whether an instance has actor nodes, and no trial has passed. A release that has been good needs one only while
+    /// it replaces instances, because its data or its configuration may have changed since.
     pub(super) fn awaits_actor_trial(&self, seen: &Seen) -> bool {
         let Some(rollout) = &self.job.rollout else { return false };
         let has_passed = rollout.trial.is_some() && rollout.trial_failure().is_none();
-        let is_new = seen.is_newest && (self.may_roll_back || self.good.is_none());
+        let is_successor = self.first_replaced.is_some_and(|id| id < seen.task.id) && !self.awaits_successor(seen);
+        let is_new = seen.is_newest && (self.may_roll_back || self.good.is_none() || is_successor);
         is_new && !has_passed && !seen.instance.actor_nodes.is_empty()
     }
 

@@ -176,6 +176,8 @@ pub(super) struct ServiceView<'a> {
     pub(super) touched: BTreeSet<u32>,
     /// A restart, a changed template or the update of a version that was never good has instances left to replace.
     is_restarting: bool,
+    /// The lowest id of the instances that [await a successor](Self::awaits_successor).
+    pub(super) first_replaced: Option<u64>,
 }
 
 impl<'a> ServiceView<'a> {
@@ -217,6 +219,7 @@ impl<'a> ServiceView<'a> {
             phase: Phase::of(job, spec),
             awaits_dependency: false,
             is_restarting: false,
+            first_replaced: None,
             touched,
             update: service.and_then(|service| service.update.clone()).unwrap_or_default(),
             may_roll_back: service.is_some() && good.as_ref().is_some_and(|good| !is_alike(good, spec)),
@@ -235,6 +238,7 @@ impl<'a> ServiceView<'a> {
             seen.task.id <= job.restart_up_to || view.good.is_none() && !seen.is_newest && seen.is_healthy()
         };
         view.is_restarting = has_old_files || counted().any(is_replaced);
+        view.first_replaced = counted().filter(|seen| view.awaits_successor(seen)).map(|seen| seen.task.id).min();
         view.awaits_dependency = has_old_files && view.is_dependency_away()?;
         Ok(view)
     }

@@ -117,6 +117,12 @@ fn no_sound_instance_is_stopped_while_another_place_is_in_doubt() {
     replay("Actors Ample AwaitingPromotion PutHanging DrainWithVolumes Resume PowerOff PowerOff Revert BadKey");
 }
 
+#[test]
+fn an_old_canary_gets_a_new_deadline_for_its_next_trial() {
+    replay("Actors Scarce AwaitingPromotion Drain GoodKey");
+    replay("Actors Scarce AwaitingPromotion Crash Restart");
+}
+
 fn replay(case: &str) {
     fn parse<T: Copy + Debug>(all: &[T], word: &str) -> T {
         *all.iter().find(|it| format!("{it:?}") == word).unwrap_or_else(|| panic!("{word} is none of {all:?}"))

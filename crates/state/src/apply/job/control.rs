@@ -46,7 +46,7 @@ pub(crate) fn control<'a>(
             }
             if let Some(it) = &mut job.rollout {
                 (it.deployment_error, it.is_deployment_refused) = Default::default();
-                crate::apply::service::trial::retry(it);
+                crate::apply::service::trial::forget(apply, it);
             }
             EventDetail::RestartRequested {}
         }

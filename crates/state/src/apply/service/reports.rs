@@ -103,6 +103,7 @@ fn set_templates(apply: &mut Apply<'_>, mut task: Task, status: TemplateStatus) 
         )?;
     } else if status.is_outdated {
         event::note_instance(apply, &task, EventDetail::TemplateChanged { instance: name(&task) })?;
+        super::trial::on_template_changed(apply, &task.job)?;
     }
     write(apply, &task)
 }

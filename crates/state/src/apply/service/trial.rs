@@ -3,7 +3,7 @@
 use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
 use cairn_model::limits::{EXIT_MESSAGE_BYTES_MAX, INSTANCE_ACTOR_NODES_MAX};
-use cairn_model::proto::v1::{ActorTrial, NamespacePermission, ReportTrial, ReportTrialReply, Rollout};
+use cairn_model::proto::v1::{ActorTrial, NamespacePermission, PutActorNode, ReportTrial, ReportTrialReply, Rollout};
 use cairn_model::rules::auth::Principal;
 use cairn_model::rules::kv::NoAnswer;
 use cairn_model::rules::service::is_alike;
@@ -15,19 +15,25 @@ use crate::apply::{Apply, event, kv, save};
 use crate::rows::{self, actor, damage, job, namespace};
 use crate::wording::EventDetail;
 
-/// Lists an actor node in the instance that runs it. That is the task of the caller's token, or else the `declared` one.
-pub(crate) fn note_node(apply: &mut Apply<'_>, node: &str, declared: u64, user: &str) -> Result<(), NoAnswer> {
+/// Lists an actor node in the instance that runs it. That is the task of the caller's token, or else the one that it names.
+pub(crate) fn note_node(apply: &mut Apply<'_>, node: &str, put: &PutActorNode, user: &str) -> Result<(), NoAnswer> {
     let own = if let Some(Principal::Attempt { task, .. }) = Principal::of(user) { Some(task) } else { None };
-    let Some(mut task) = rows::task::find(&apply.rows, TaskId(own.unwrap_or(declared)))? else { return Ok(()) };
-    // The node's answer can fail the job's update.
-    let may_deploy = apply.auth.rights(user)?.in_namespace(Some(namespace::of(&task.job)), NamespacePermission::Deploy);
-    if own.is_none() && may_deploy.is_err() || is_ended(&task) {
+    let Some(mut task) = rows::task::find(&apply.rows, TaskId(own.unwrap_or(put.task)))? else { return Ok(()) };
+    if is_ended(&task) {
         return Ok(());
     }
     let Some(job) = job::find(&apply.rows, &task.job)? else { return Ok(()) };
     let Some(instance) = &mut task.instance else { return Ok(()) };
     if instance.actor_nodes.iter().any(|name| name == node) || damage::of_job(&apply.head, &apply.rows, &job)?.is_some()
     {
+        return Ok(());
+    }
+    // The node's answer can fail the job's update.
+    let may_deploy = apply.auth.rights(user)?.in_namespace(Some(namespace::of(&job.name)), NamespacePermission::Deploy);
+    if own.is_none() && may_deploy.is_err() {
+        if !put.is_update && instance.version > job.good_version {
+            event::note_job(apply, &job.name, EventDetail::ActorsUntried { version: instance.version, node })?;
+        }
         return Ok(());
     }
     // The nodes of earlier attempts may have had other names.
@@ -80,7 +86,25 @@ pub(crate) fn report(apply: &mut Apply<'_>, report: &ReportTrial) -> Result<Repo
     Ok(reply)
 }
 
+/// Forgets the last trial, which says nothing about the new files.
+pub(super) fn on_template_changed(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> {
+    let Some(mut job) = job::find(&apply.rows, job)? else { return Ok(()) };
+    if let Some(rollout) = job.rollout.as_mut().filter(|rollout| rollout.trial.is_some()) {
+        forget(apply, rollout);
+        job.changes += 1;
+        save::job(apply, &job)?;
+    }
+    Ok(())
+}
+
+/// Has the leader try the next instance. That gets a new deadline, because a canary may have passed long ago.
+pub(crate) fn forget(apply: &Apply<'_>, rollout: &mut Rollout) {
+    if rollout.trial.take().is_some() {
+        rollout.progress_ms = apply.head.cluster_time_ms;
+    }
+}
+
 /// Has the leader repeat a trial that has failed.
-pub(crate) fn retry(rollout: &mut Rollout) {
+pub(super) fn retry(rollout: &mut Rollout) {
     rollout.trial.take_if(|trial| !trial.failure.is_empty());
 }
