@@ -525,6 +525,22 @@ impl Start {
         };
         let earlier = if self.forget_options { Remembered::default() } else { Remembered::load(&data_dir)? };
         let (offered, remembered) = given.resolve(configured, earlier);
+        let own = [
+            ("CAIRN_TOKEN_FILE", "token_file", &self.access.token_file, &config.token_file),
+            ("CAIRN_TLS_CA", "tls_ca", &self.access.tls_ca, &config.tls_ca),
+        ];
+        for (variable, key, given, configured) in own {
+            // Clients have these variables too, so an operator's shell may have them for another purpose.
+            if let Some((given, configured)) = given.as_ref().zip(configured.as_ref())
+                && given != configured
+                && std::env::var_os(variable).is_some_and(|value| value == *given)
+            {
+                let (given, configured) = (given.display(), configured.display());
+                cairn_cli::tell!(
+                    "warning: {variable}={given} replaces the file's {key}, {configured}; to use that, unset {variable}"
+                );
+            }
+        }
         let access = Access {
             tls_ca: self.access.tls_ca.or(config.tls_ca),
             token_file: self.access.token_file.or(config.token_file),

@@ -371,6 +371,10 @@ pub(crate) async fn deploy(
     if run == 0 {
         let (job, _) = find(client, &spec.name).await?;
         let next = moments(&spec, &job);
+        let has_tasks = spec.steps.iter().any(|step| step.task.is_some());
+        if has_tasks && client.list_workers().await.is_ok_and(|workers| workers.is_empty()) {
+            tell!("warning: the cluster has no worker, so the runs of {} will wait for one", spec.name);
+        }
         let document = json!({ "name": spec.name, "version": version, "changed": changed, "next": next });
         let row = vec![spec.name.clone(), version.to_string(), changed.to_string()];
         let how = if changed || was_stopped { "is scheduled" } else { "is unchanged" };

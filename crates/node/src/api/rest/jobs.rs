@@ -324,6 +324,9 @@ pub(super) async fn put(request: Request, asked: Put) -> Outcome<Awaited<Changed
         let Submitted { spec, before, replaces, warnings } = submitted(&request, text, asked.var).await?;
         let mut answer = store(&request, spec, &before, asked.replaces.or(replaces), &tracking).await?;
         answer.body.warnings.extend(warnings);
+        if before.job.as_ref().is_some_and(|job| job.stopped && !job.removed) {
+            answer.body.warnings.push(format!("job {} was stopped, and begins again", name(&request)));
+        }
         // The job is stored, whether or not this advice can be given.
         answer.body.warnings.extend(stored(&request, false).await.map(|after| after.warnings).unwrap_or_default());
         Ok(answer)
