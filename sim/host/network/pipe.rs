@@ -1,6 +1,6 @@
 //! Transports a call's bodies, either as their original frames or as single messages that faults hit independently.
 
-use std::collections::BinaryHeap;
+use std::collections::{BinaryHeap, VecDeque};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -21,6 +21,8 @@ use crate::record::trace::Note;
 
 /// The maximum number of frames in flight in one direction of a call. Beyond it, the sender waits.
 const PIPE_FRAMES_MAX: usize = 256;
+/// The frames of a worker's stream that are taken while none can be sent, as by HTTP/2's window.
+const WINDOW_FRAMES: usize = 64;
 /// How long after the end of a connection its last frames may arrive.
 const LINGER: Duration = Duration::from_millis(500);
 /// The path of snapshot transfers.
@@ -147,7 +149,13 @@ impl Carriage {
 /// Carries `body` to the other side until it ends or either side is gone.
 pub(super) async fn pump(mut sender: Sender, mut body: Body, carriage: Carriage) {
     let mut splitter = Splitter::default();
-    while let Some(Ok(frame)) = body.frame().await {
+    let mut window = Window::new();
+    loop {
+        let next = match window.pop_front() {
+            Some(next) => next,
+            None => body.frame().await,
+        };
+        let Some(Ok(frame)) = next else { break };
         match frame.into_data() {
             Ok(data) if carriage != Carriage::Frames => {
                 splitter.buffer.extend_from_slice(&data);
@@ -160,10 +168,17 @@ pub(super) async fn pump(mut sender: Sender, mut body: Body, carriage: Carriage)
                             sender.send(Freight::Frame(Frame::data(message)), Duration::ZERO).await
                         }
                         _ => {
-                            let to = sender.to;
-                            sender.network.wait_while(|state| state.deaf.contains(&to)).await;
-                            let held_up = sender.hold_up();
-                            sender.send(Freight::Frame(Frame::data(message)), held_up).await
+                            let send = async {
+                                let to = sender.to;
+                                sender.network.wait_while(|state| state.deaf.contains(&to)).await;
+                                let held_up = sender.hold_up();
+                                sender.send(Freight::Frame(Frame::data(message)), held_up).await
+                            };
+                            tokio::select! {
+                                biased;
+                                sent = send => sent,
+                                never = fill(&mut window, &mut body) => never,
+                            }
                         }
                     };
                     if !sent {
@@ -184,6 +199,16 @@ pub(super) async fn pump(mut sender: Sender, mut body: Body, carriage: Carriage)
         }
     }
     sender.send(Freight::End, Duration::ZERO).await;
+}
+
+type Window = VecDeque<Option<Result<Frame<Bytes>, Status>>>;
+
+/// Goes on polling a body, so that its timers run, until it has ended or the window is full. It never returns.
+async fn fill(window: &mut Window, body: &mut Body) -> bool {
+    while window.len() < WINDOW_FRAMES && window.back().is_none_or(|last| matches!(last, Some(Ok(_)))) {
+        window.push_back(body.frame().await);
+    }
+    std::future::pending().await
 }
 
 /// Cuts a byte stream into gRPC messages: a flag byte, a big-endian length, and that many bytes.
