@@ -122,7 +122,7 @@ fn an_apply_asks_once_for_a_tag_and_ignores_a_new_index() {
         apply::write(cluster, "jobs/a", &format!("run = '@yearly'\n{pinned}"));
         assert_eq!(apply("").0, 0);
     }
-    // The tag of an earlier version needs no registry either.
+    // The tag of an earlier version needs no registry either. It has the same content here, so no job changes.
     for name in ["a", "b", "c"] {
         fs::write(cluster.path("edited.toml"), root.does(&format!("job export {name}")).replace("web:1", "web:2"))
             .unwrap();
@@ -130,7 +130,7 @@ fn an_apply_asks_once_for_a_tag_and_ignores_a_new_index() {
         assert!(text(&output.stderr).contains("web:2 still has the content of"), "{output:?}");
         add(name);
     }
-    assert_eq!(apply(" --pull missing"), (3, 0));
+    assert_eq!(apply(" --pull missing"), (0, 0));
 }
 
 #[test]
