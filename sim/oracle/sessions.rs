@@ -66,7 +66,10 @@ impl Oracle for Sessions {
         self.now = self.now.max(*stamp);
         for (number, (command, answer)) in commands.iter().zip(&outcome.replies).enumerate() {
             if let (Ok(command), Ok(reply)) = (v1::Command::decode(&**command), v1::Reply::decode(&**answer)) {
-                if number == 0 && is_put_off(&reply) {
+                // A leader that is short of disk space has such a command deferred in any position, if it would add bytes.
+                let is_restricted =
+                    matches!(&command.kind, Some(v1::command::Kind::RunExecutor(it)) if it.must_not_grow);
+                if number == 0 && is_put_off(&reply) && !is_restricted {
                     violations.add("there is room in an entry", format!("{command:?} was put off, and is the first"));
                 }
                 if let Some(header) = &command.session {
