@@ -22,7 +22,7 @@ use cairn_cli::{ClientCommand, Connection, generate, output, shim, tell};
 use cairn_sys::process::child;
 use clap::{CommandFactory, Parser, Subcommand};
 
-use self::node::variables::{self, Variables};
+use self::node::variables::Variables;
 use self::node::{credentials, start, stopped};
 
 /// Runs services, jobs, VMs, durable workflows and actors on one machine or many, with an etcd-compatible store
@@ -43,6 +43,7 @@ struct Cli {
 }
 
 #[derive(Subcommand)]
+#[command(defer = true)]
 enum Command {
     /// Start a single node for development; its data is kept between runs
     #[command(after_help = "Examples:\n  cairn dev\n  cairn dev --data-dir /tmp/cairn --listen 127.0.0.1:7500")]
@@ -63,7 +64,6 @@ enum Command {
     /// The data directory holds the identity of a member, so --bootstrap and --join are needed only at its first start.
     ///
     /// Each option has a variable, such as CAIRN_START_KEYS_QUOTA=4Gi. A flag takes true or false, and a repeatable option a list with commas.
-    #[command(mut_args(variables::document))]
     #[command(after_help = "Examples:\n  \
         cairn start --data-dir n1 --listen 127.0.0.1:7400 --bootstrap\n  \
         cairn start --data-dir n2 --listen 127.0.0.1:7401 --join 127.0.0.1:7400\n  \
@@ -200,13 +200,28 @@ pub fn main() -> i32 {
 mod tests {
     use std::collections::BTreeSet;
 
+    use cairn_cli::parse::{build_all, negatives_are_values};
     use clap::Args;
 
     use super::*;
 
     #[test]
     fn the_command_line_is_sound() {
-        cairn_cli::parse::negatives_are_values(Cli::command()).debug_assert();
+        negatives_are_values(build_all(Cli::command())).debug_assert();
+    }
+
+    #[test]
+    fn a_deferred_command_keeps_its_description() {
+        let all = build_all(Cli::command());
+        for unbuilt in Cli::command().get_subcommands() {
+            let name = unbuilt.get_name();
+            assert_eq!(all.find_subcommand(name).unwrap().get_about(), unbuilt.get_about(), "{name}");
+            let description = unbuilt.get_long_about().or(unbuilt.get_about()).unwrap().to_string();
+            for words in [["cairn", name, "--help"], ["cairn", "help", name]] {
+                let help = parse::<Cli>(words).err().unwrap().to_string();
+                assert!(help.starts_with(&description), "{words:?}: {help}");
+            }
+        }
     }
 
     #[test]
@@ -218,7 +233,7 @@ mod tests {
 
     #[test]
     fn nouns_share_their_verbs() {
-        let all = Cli::command();
+        let all = build_all(Cli::command());
         for noun in "job vm volume network workflow object deployment worker lease namespace token context".split(' ') {
             for verb in ["list", "status", "delete"] {
                 assert!(all.find_subcommand(noun).unwrap().find_subcommand(verb).is_some(), "{noun} {verb}");
@@ -242,8 +257,7 @@ mod tests {
         alone.build();
         let connection = under(heading, &alone).remove(0).1;
         assert!(connection.contains("endpoints") && connection.contains("output"));
-        let mut all = Cli::command();
-        all.build();
+        let all = build_all(Cli::command());
         let found = under(heading, &all);
         for (command, options) in &found {
             assert!(options.is_empty() || *options == connection, "{command}: {options:?}");

@@ -11,6 +11,7 @@ use crate::{Connection, Failure, actor, compose, job, store, task, vm, workflow}
 
 /// A parsed command of this crate.
 #[derive(Subcommand)]
+#[command(defer = true)]
 #[allow(missing_docs, private_interfaces)] // comments on fields would be help texts, and only `run` reads the fields
 pub enum ClientCommand {
     /// Run a command as a task, print its output and exit with its status

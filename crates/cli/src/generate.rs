@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use cairn_model::error::Context;
 use clap::Subcommand;
 
+use crate::parse::build_all;
 use crate::{Failure, output};
 
 /// The files that can be generated from the definition of the command line.
@@ -27,15 +28,16 @@ pub enum Generate {
 impl Generate {
     /// Prints the completions or writes the manual pages for `command`, the root of the command line.
     pub fn run(&self, command: clap::Command) -> Result<(), Failure> {
-        let mut command = command.display_name("cairn");
+        let command = command.display_name("cairn");
         match self {
             Self::Completions { shell } => {
                 let mut script = Vec::new();
-                clap_complete::generate(*shell, &mut command, "cairn", &mut script);
+                clap_complete::generate(*shell, &mut build_all(command), "cairn", &mut script);
                 output::print(&script);
             }
             Self::Schema => output::json(&cairn_jobs::file::schema()),
             Self::Man { dir } => {
+                let command = build_all(command.mut_subcommands(|command| command.disable_help_subcommand(true)));
                 let written = cairn_sys::make_dir(dir).and_then(|()| clap_mangen::generate_to(command, dir));
                 written.context(|| format!("write manual pages to {}", dir.display()))?;
             }

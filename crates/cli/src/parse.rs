@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use cairn_model::rules::actor::{APPLICATIONS, GROUPS, INBOXES, NODES};
 use cairn_model::rules::namespace;
+use clap::builder::Resettable;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args as _, Command, CommandFactory, FromArgMatches};
@@ -46,7 +47,8 @@ pub fn parse<T: CommandFactory + FromArgMatches>(
 ) -> Result<Parsed<T>, clap::Error> {
     let mut words: Vec<OsString> = words.into_iter().map(Into::into).collect();
     move_command_first(&mut words);
-    let command = || crate::help::grouped(negatives_are_values(T::command()));
+    let called = called_command(&words);
+    let command = || crate::help::grouped(negatives_are_values(build_called(T::command(), &called)));
     let mut matches = command().try_get_matches_from(&words)?;
     if let Some((name, given)) = matches.subcommand() {
         let mut options = context::options_for(given)
@@ -84,6 +86,38 @@ pub fn parse<T: CommandFactory + FromArgMatches>(
         matches = with_each_arg(command(), &|arg| qualify(arg, within.into())).try_get_matches_from(&words)?;
     }
     Ok(Parsed { cli: T::from_arg_matches(&matches)?, needs })
+}
+
+/// The name of the command that these words run, or whose help they ask for.
+fn called_command(words: &[OsString]) -> String {
+    let name = words.iter().skip(1).find(|word| *word != "help");
+    name.map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+}
+
+/// Builds the arguments of one command. Those of all others stay deferred, because building them would take about as
+/// long as the rest of the program's start.
+fn build_called(root: Command, called: &str) -> Command {
+    root.mut_subcommands(|command| {
+        let is_called = command.get_all_aliases().chain([command.get_name()]).any(|name| name == called);
+        if is_called { build(command) } else { command }
+    })
+}
+
+/// Builds the arguments of all commands, for code that reads the whole command line's definition.
+pub fn build_all(root: Command) -> Command {
+    root.mut_subcommands(build)
+}
+
+/// Builds a deferred command. That overwrites its description with the doc comments of its arguments' types, so the
+/// description is put back.
+fn build(command: Command) -> Command {
+    let about = Resettable::from(command.get_about().cloned());
+    let long_about = Resettable::from(command.get_long_about().cloned());
+    // Its subcommands derive their names in completions and manual pages from these.
+    let name = command.get_name().to_owned();
+    let mut command = command.bin_name(format!("cairn {name}")).display_name(format!("cairn-{name}"));
+    command.build();
+    command.about(about).long_about(long_about)
 }
 
 /// Moves the command before the connection options that precede it, each of which has a value.

@@ -98,7 +98,7 @@ pub struct Dev {
     service_ports: Option<RangeInclusive<u16>>,
 }
 
-/// Options of `cairn init`.
+// Options of `cairn init`. With a doc comment, clap would take the command to have no long help.
 #[derive(Args)]
 pub struct Init {
     /// Data directory of the first member
@@ -120,7 +120,7 @@ impl Init {
     }
 }
 
-/// Options of `cairn reset`.
+// Options of `cairn reset`. With a doc comment, clap would take the command to have no long help.
 #[derive(Args)]
 pub struct Reset {
     /// Data directory of a node that is not running
@@ -146,6 +146,7 @@ impl Reset {
 
 /// Options of `cairn start`.
 #[derive(Args)]
+#[command(mut_args(super::variables::document))]
 pub struct Start {
     /// Read options from a TOML file; options on the command line, and their variables, take precedence
     #[arg(long)]

@@ -66,7 +66,7 @@ pub(super) fn check_no_tasks(launcher: &dyn Launcher, data_dir: &Path) -> Result
     }
 }
 
-/// Options of `cairn stop-tasks`.
+// Options of `cairn stop-tasks`. With a doc comment, clap would take the command to have no long help.
 #[derive(Args)]
 #[group(required = true, multiple = false)]
 pub struct StopTasks {
