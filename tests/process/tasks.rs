@@ -356,6 +356,24 @@ fn a_task_goes_on_when_nobody_reads_what_it_writes_and_that_is_said_once() {
 }
 
 #[test]
+fn the_shim_is_the_small_program_if_that_is_installed_and_otherwise_the_node() {
+    // Hard links need the file system of the binaries.
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let [cairn, small] = ["cairn", "cairn-shim"].map(|name| dir.path().canonicalize().unwrap().join(name));
+    fs::hard_link(env!("CARGO_BIN_EXE_cairn"), &cairn).unwrap();
+    let mut command = Command::new(&cairn);
+    command.args(["dev", "--listen", "127.0.0.1:0", "--data-dir"]).arg(dir.path().join("dev"));
+    let node = Running::spawn(command);
+    let shim = || text(&node.run_task(&["--", "sh", "-c", "readlink /proc/$PPID/exe"]).stdout);
+    assert_eq!(Path::new(shim().trim()), cairn);
+    fs::hard_link(env!("CARGO_BIN_EXE_cairn-shim"), &small).unwrap();
+    assert_eq!(Path::new(shim().trim()), small);
+    fs::remove_file(&small).unwrap();
+    fs::copy("/bin/true", &small).unwrap();
+    assert_eq!(Path::new(shim().trim()), cairn, "a program that prints no hash is not used");
+}
+
+#[test]
 fn a_long_output_is_rotated() {
     let dir = tempfile::tempdir().unwrap();
     let node = dev(dir.path());

@@ -7,6 +7,7 @@ mod meters;
 mod orphans;
 mod package;
 mod ports;
+mod program;
 mod resources;
 pub(crate) mod users;
 
@@ -43,6 +44,7 @@ use nix::unistd::Uid;
 use self::authority::Authority;
 use self::exits::Exits;
 use self::ports::Ports;
+use self::program::ShimProgram;
 use self::users::{Chosen, Users};
 use crate::attempt::health::Check;
 use crate::attempt::user::Confinement;
@@ -80,6 +82,7 @@ pub struct Shims {
     binary: fn() -> PathBuf,
     /// Overrides `binary`.
     installed: Option<PathBuf>,
+    program: ShimProgram,
     users: Users,
     authority: Option<Authority>,
     blobs: Arc<BlobDir>,
@@ -135,6 +138,7 @@ impl Shims {
             dir,
             binary,
             installed,
+            program: ShimProgram::default(),
             users,
             authority,
             blobs,
@@ -353,7 +357,7 @@ impl Shims {
         File::open(&self.dir)?.sync_all()?;
         let alive = File::create(dir.join(ALIVE))?;
         alive.try_lock().map_err(io::Error::from)?;
-        let mut command = Command::new(self.machine().binary);
+        let mut command = Command::new(self.program.choose(self.machine().binary, SystemClock.now()));
         // Its own process group keeps a Ctrl-C on the node's terminal away.
         command.arg("shim").arg(dir).process_group(0);
         // Secrets travel in the environment, so that they never reach the disk.

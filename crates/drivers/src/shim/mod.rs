@@ -9,6 +9,7 @@ mod artifacts;
 pub(crate) mod capture;
 pub(crate) mod cgroup;
 pub(crate) mod child;
+pub mod command;
 mod directories;
 mod disk_guard;
 mod exec;

@@ -1,0 +1,14 @@
+//! The binary `cairn-shim`: only the part of `cairn` that supervises a task. It starts faster and takes less memory, so
+//! a node uses it if it is installed beside `cairn`.
+
+use cairn_sys::terminal::stderr::tell;
+
+fn main() {
+    cairn_sys::end_on_panic();
+    #[cfg(target_os = "linux")]
+    if let Some(status) = cairn_drivers::shim::command::run() {
+        cairn_sys::exit(status);
+    }
+    tell(format_args!("error: a node starts this program for its tasks; for Cairn's commands, see: cairn --help"));
+    cairn_sys::exit(2)
+}
