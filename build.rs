@@ -4,6 +4,9 @@
 
 use std::path::{Path, PathBuf};
 
+use heck::{ToSnakeCase as _, ToUpperCamelCase as _};
+use protox::prost_reflect::MessageDescriptor;
+
 /// Relative to `crates/model`, where Cargo runs this script.
 const PROTO: &str = "../../proto";
 
@@ -66,6 +69,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     compiler.include_imports(true).open_files(&files)?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
+    let messages = compiler
+        .descriptor_pool()
+        .all_messages()
+        .filter(|message| !message.is_map_entry())
+        .map(rust_path)
+        .collect::<Vec<_>>();
+    std::fs::write(out.join("wire.rs"), format!("crate::wire::implement!({},);", messages.join(",\n")))?;
     let serde = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
     let mut builder = tonic_prost_build::configure();
     for name in STORED_AS_JSON {
@@ -78,9 +88,24 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     builder
         // Transports are chosen at the network seam, never by generated code.
         .build_transport(false)
+        .codec_path("crate::wire::Codec")
         .bytes(".")
         .compile_fds(compiler.file_descriptor_set())?;
     Ok(())
+}
+
+/// The path of the type that prost generates for a message, from the module `proto`.
+fn rust_path(message: MessageDescriptor) -> String {
+    let mut path = message.name().to_upper_camel_case();
+    let mut parent = message.parent_message();
+    while let Some(outer) = parent {
+        path = format!("{}::{path}", outer.name().to_snake_case());
+        parent = outer.parent_message();
+    }
+    match message.package_name() {
+        "grpc.health.v1" => format!("health::{path}"),
+        package => format!("{}::{path}", package.replace('.', "::")),
+    }
 }
 
 fn collect(dir: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {

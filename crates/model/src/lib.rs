@@ -31,3 +31,5 @@ pub mod spans;
 pub mod table;
 pub mod time;
 pub mod transfer;
+#[doc(hidden)]
+pub mod wire;

@@ -16,6 +16,8 @@ pub fn descriptors() -> &'static prost_reflect::DescriptorPool {
     &POOL
 }
 
+include!(concat!(env!("OUT_DIR"), "/wire.rs"));
+
 /// Cairn's own services.
 pub mod cairn {
     pub mod v1 {

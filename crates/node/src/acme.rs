@@ -17,12 +17,12 @@ use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{CertificateOrder, ChangeSecret, PutOrder, Reply, change_secret, reply};
 use cairn_model::rules::route::{ACCOUNT_SECRET, certificate_secret, order_secret};
 use cairn_model::time::{ClusterTime, Monotonic};
+use cairn_model::wire::Wire as _;
 use cairn_server::Server;
 use cairn_state::auth::ROOT;
 use cairn_state::secret::Opened;
 use cairn_state::{calendar, command};
 use futures_util::future::join_all;
-use prost::Message as _;
 
 const PERIOD: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);

@@ -17,12 +17,12 @@ use cairn_model::proto::v1;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::rules::auth::ROOT;
 use cairn_model::time::{Monotonic, WallTime};
+use cairn_model::wire::Wire as _;
 use cairn_server::Server;
 use cairn_server::invoker::Registrar;
 use cairn_server::pool::Pool;
 use cairn_state::{calendar, command, format, member, workflow};
 use futures_util::future::join_all;
-use prost::Message;
 
 use crate::trials::Trials;
 use crate::wait_confirmed;

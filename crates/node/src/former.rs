@@ -14,8 +14,8 @@ use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{FormerAttempt, FormerVolume, FormerWork, ReportReturn, RestoreHold, reply};
 use cairn_model::rules::restore::RELEASE_VARIABLE;
+use cairn_model::wire::Wire as _;
 use cairn_worker::{Desired, Refusal};
-use prost::Message as _;
 
 use crate::remote::Remote;
 use crate::{Identity, Role, reset};

@@ -29,6 +29,7 @@ use cairn_model::proto::v1::{
     LookEnd, NetworkPeers, RenewWorker, Task, VolumeWork, WatchRequest, WhoAmIReply, WorkerPaths, reply, watch_reply,
 };
 use cairn_model::time::Monotonic;
+use cairn_model::wire::Wire as _;
 use cairn_raft::log::Identity;
 use cairn_raft::transport::REMOVED;
 use cairn_sdk::client::{Client, ClientError};
@@ -36,7 +37,6 @@ use cairn_state::task;
 use cairn_worker::{Desired, Look, Refusal, answer, transfer};
 use futures_util::future::BoxFuture;
 use http::HeaderValue;
-use prost::Message;
 use tokio::sync::{Notify, mpsc};
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};

@@ -11,9 +11,9 @@ use cairn_model::limits::{POWER_OFF_GRACE, REQUEST_TIMEOUT, WORKER_PERIOD};
 use cairn_model::proto::v1::DeclareDead;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::exit::Reason;
+use cairn_model::wire::Wire as _;
 use cairn_raft::log::{Log, RETIRED};
 use cairn_worker::{Desired, Refusal};
-use prost::Message as _;
 
 use crate::{former, join};
 

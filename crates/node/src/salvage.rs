@@ -13,12 +13,12 @@ use cairn_model::proto::descriptors;
 use cairn_model::proto::v1::{self, MemberRole};
 use cairn_model::rules::auth::principal;
 use cairn_model::time::ClusterTime;
+use cairn_model::wire::Wire as _;
 use cairn_raft::log::Log;
 use cairn_state::check::{self, Report};
 use cairn_state::machine::{State, file_name, index_of_file, without_keys};
 use cairn_state::progress::Position;
 use cairn_state::{backup, format, rescue, snapshot};
-use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use raft::eraftpb::EntryType;
 
@@ -287,7 +287,7 @@ fn summary(command: &[u8]) -> String {
     {
         match message.get_field(number).filter(|field| field.containing_oneof().is_some_and(|it| it.name() == "kind")) {
             Some(field) => kind = field.name().into(),
-            None => drop(sender.merge(&start[..start.len() - rest.len()])),
+            None => drop(prost::Message::merge(&mut sender, &start[..start.len() - rest.len()])),
         }
     }
     format!("{kind} from {}, {} bytes", principal::label(&sender.user, sender.since).escape_debug(), command.len())

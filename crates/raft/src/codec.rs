@@ -8,7 +8,7 @@ use bytes::Bytes;
 use cairn_model::ids::Index;
 use cairn_model::limits::{ENTRY_BYTES_MAX, MESSAGE_BYTES_MAX};
 use cairn_model::proto::v1;
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 use protobuf::{Message as _, ProtobufEnum};
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType, Snapshot};
 
@@ -241,7 +241,7 @@ pub fn record(entry: &Entry) -> Vec<u8> {
     let wire = entry_to_wire(entry);
     let mut out = Vec::with_capacity(4 + wire.encoded_len());
     out.extend_from_slice(&[0; 4]);
-    wire.encode(&mut out).expect("a vector grows as needed");
+    wire.append_to(&mut out);
     let sum = checksum(Index(entry.index), &out[4..]);
     out[..4].copy_from_slice(&sum.to_le_bytes());
     out

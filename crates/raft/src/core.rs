@@ -35,7 +35,7 @@ use cairn_model::io::{Rng, scale};
 use cairn_model::limits;
 use cairn_model::proto::v1::{self, MemberRole};
 use cairn_model::time::ClusterTime;
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry as RaftEntry, EntryType,
     Message, MessageType,

@@ -14,7 +14,7 @@ use cairn_model::error::{Context, Fault};
 use cairn_model::ids::{Address, ClusterId, Incarnation, Index, NodeId, Term};
 use cairn_model::io::Disk;
 use cairn_model::proto::v1;
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 use raft::eraftpb::{Entry, EntryType, HardState};
 
 use crate::codec;

@@ -31,6 +31,7 @@ use cairn_model::limits::{
 use cairn_model::proto::v1::peer_client::PeerClient;
 use cairn_model::proto::v1::{RaftSnapshot, SnapshotBody, SnapshotChunk, SnapshotRequest};
 use cairn_model::time::Monotonic;
+use cairn_model::wire::Wire as _;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Code, Request};
 
@@ -521,7 +522,7 @@ async fn fetch_from(
         let chunk = io.clock.timeout(SNAPSHOT_PATIENCE, chunks.message()).await.map_err(stalled)?.map_err(broken)?;
         // A stream that was cut short may look like one that ended.
         let chunk = chunk.ok_or_else(|| Broken::ForNow(format!("it ended at chunk {next}")))?;
-        traffic.received_bytes.inc_by(prost::Message::encoded_len(&chunk) as u64);
+        traffic.received_bytes.inc_by(chunk.encoded_len() as u64);
         let chunk = codec::chunk_from_wire(*next, chunk).map_err(|error| Broken::ForNow(error.to_string()))?;
         ask(jobs, |reply| SnapshotJob::Add { chunk, reply }).await.map_err(Broken::ForGood)?;
         *next += 1;

@@ -21,6 +21,7 @@ use cairn_model::limits::{
 };
 use cairn_model::proto::v1;
 use cairn_model::proto::v1::peer_client::PeerClient;
+use cairn_model::wire::Wire as _;
 use futures_util::future::{Either, select};
 use raft::eraftpb::Message;
 use tokio::sync::mpsc;
@@ -327,7 +328,7 @@ async fn feed(
             wall_ms: clock.wall().0,
             apply_lag_ms: apply_lag_ms.load(Relaxed),
         };
-        traffic.sent_bytes.inc_by(prost::Message::encoded_len(&frame) as u64);
+        traffic.sent_bytes.inc_by(frame.encoded_len() as u64);
         room.send(frame);
     }
 }

@@ -11,8 +11,8 @@ use cairn_model::consensus::Status;
 use cairn_model::limits::CLOCK_SKEW_MAX;
 use cairn_model::proto::v1::{ClockSkew, Command};
 use cairn_model::time::{ClusterTime, WallTime};
+use cairn_model::wire::Wire as _;
 use cairn_state::calendar;
-use prost::Message as _;
 
 use crate::Server;
 

@@ -14,11 +14,11 @@ use cairn_model::proto::v1::{
 use cairn_model::rules::auth::{ROOT, Rights};
 use cairn_model::rules::kv::NoAnswer;
 use cairn_model::time::ClusterTime;
+use cairn_model::wire::Wire as _;
 use cairn_state::executor::{Registry, enabled_version};
 use cairn_state::table::View;
 use cairn_state::{command, format, member};
 use futures_util::future::join_all;
-use prost::Message;
 use tonic::{Code, Status};
 
 use crate::forward::not_done;

@@ -9,9 +9,9 @@ use cairn_model::proto::etcdserverpb::{LeaseKeepAliveResponse, LeaseTimeToLiveRe
 use cairn_model::proto::v1::cluster_client::ClusterClient;
 use cairn_model::proto::v1::{self, TimeReply, TimeRequest, reply};
 use cairn_model::time::{ClusterTime, Monotonic};
+use cairn_model::wire::Wire as _;
 use cairn_state::command::Checked;
 use cairn_state::{auth, credential, kv, lease};
-use prost::Message;
 use tonic::{Code, Request, Status};
 
 use crate::forward::{Done, not_done};

@@ -17,11 +17,11 @@ use cairn_model::proto::v1::{self, reply};
 use cairn_model::rules::command::is_uncached_reply;
 use cairn_model::rules::kind::{Growth, Visibility, traits};
 use cairn_model::time::Monotonic;
+use cairn_model::wire::Wire as _;
 use cairn_raft::handle::ProposeError;
 use cairn_state::command::Checked;
 use cairn_state::{calendar, command, format, member};
 use futures_util::future::BoxFuture;
-use prost::Message;
 use tonic::{Code, Status};
 
 use crate::admission::{Entry, Lane, Permit};

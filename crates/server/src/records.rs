@@ -8,9 +8,9 @@ use cairn_model::proto::v1::operation::Call;
 use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{Command, RunRecord, operation};
 use cairn_model::rules::kind::{Growth, traits};
+use cairn_model::wire::Wire as _;
 use cairn_state::command::Checked;
 use cairn_state::{format, kv};
-use prost::Message;
 use tonic::Status;
 
 use crate::{Server, internal};

@@ -11,12 +11,12 @@ use cairn_model::io::issuer::Issuer;
 use cairn_model::proto::v1::{ForwardedPort, Head, ListRoutesReply, RoutingTable, SecretRow, TemplateInputs};
 use cairn_model::rules::namespace;
 use cairn_model::rules::route::covers;
+use cairn_model::wire::Wire as _;
 use cairn_state::auth::Rights;
 use cairn_state::kv::NoAnswer;
 use cairn_state::secret::Opened;
 use cairn_state::table::View;
 use cairn_state::{calendar, route};
-use prost::Message as _;
 
 use crate::Server;
 use crate::listing::visibility;

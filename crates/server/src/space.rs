@@ -16,10 +16,10 @@ use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{Command, ExecutorRequest, PutJob};
 use cairn_model::rules::kind::{Growth, traits};
 use cairn_model::time::Monotonic;
+use cairn_model::wire::Wire as _;
 use cairn_raft::handle::ProposeError;
 use cairn_state::command::Checked;
 use cairn_state::{auth, format, kv, service};
-use prost::Message;
 use tonic::{Code, Status};
 
 use crate::forward::not_done;

@@ -6,7 +6,7 @@ use cairn_model::ids::{Seq, SessionId};
 use cairn_model::proto::v1::{self, command, rejection, reply};
 pub use cairn_model::rules::command::{check, check_kind, plain, reject};
 use cairn_model::rules::task::cut;
-use prost::Message;
+use cairn_model::wire::Wire as _;
 
 /// A validated command. A member proposes only these on behalf of callers.
 #[derive(Clone, Debug)]

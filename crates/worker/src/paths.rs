@@ -16,7 +16,7 @@ use cairn_model::rules::network;
 use cairn_model::rules::route::PUBLIC_PORTS;
 use cairn_model::rules::task::cut;
 use cairn_model::time::Monotonic;
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 use tokio::sync::Notify;
 
 use crate::Shared;

@@ -48,6 +48,7 @@ use cairn_model::proto::v1::{
     StartRun, TurnRuns, reply,
 };
 use cairn_model::time::{ClusterTime, Monotonic};
+use cairn_model::wire::Wire as _;
 use cairn_sdk::workflow::execution::Execution;
 pub(super) use cairn_sdk::workflow::mocks::World;
 use cairn_sdk::workflow::mocks::{BEGINS_MS, Effect, Hold, TestClock, Time};
@@ -60,7 +61,6 @@ use cairn_state::kv::Store;
 use cairn_state::machine::State;
 use cairn_state::table::View;
 use cairn_state::{command, format, workflow};
-use prost::Message;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

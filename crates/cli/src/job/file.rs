@@ -9,9 +9,9 @@ use cairn_model::limits::JOB_SPEC_BYTES_MAX;
 use cairn_model::proto::v1::{JobSpec, JobStep, PutJob};
 use cairn_model::rules::job::check_put;
 use cairn_model::rules::namespace;
+use cairn_model::wire::Wire as _;
 use cairn_sdk::client::Client;
 use clap::Args;
-use prost::Message as _;
 
 use crate::package::{self, Beside};
 use crate::upload::Sources;

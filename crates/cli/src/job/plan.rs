@@ -10,8 +10,8 @@ use cairn_model::proto::v1::{ConfigureWorkflow, GetJobReply, JobSpec, PlanJobRep
 use cairn_model::rules::service::{check_change, lender};
 use cairn_model::rules::task::is_ended;
 
+use cairn_model::wire::Wire as _;
 use cairn_sdk::client::{Client, ClientError};
-use prost::Message as _;
 use prost_reflect::{DynamicMessage, SerializeOptions};
 use serde_json::{Value, json};
 

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 
 use cairn_model::limits::MESSAGE_BYTES_MAX;
 use cairn_model::proto::v1::{ExecInput, ExecOutput};
+use cairn_model::wire::Wire;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
-use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
@@ -28,7 +28,7 @@ pub(crate) fn listen(dir: &Path) -> io::Result<UnixListener> {
     UnixListener::bind(short_path(&File::open(dir)?))
 }
 
-pub(crate) fn frame(message: &impl Message) -> Vec<u8> {
+pub(crate) fn frame(message: &impl Wire) -> Vec<u8> {
     [&(message.encoded_len() as u32).to_be_bytes()[..], &message.encode_to_vec()].concat()
 }
 

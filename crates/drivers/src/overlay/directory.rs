@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use cairn_model::ids::NetworkId;
 use cairn_model::proto::v1::{NetworkPeers, NetworkService};
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 
 use crate::storage::atomic::replace;
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::schedule::Schedule;
@@ -15,6 +14,7 @@ use crate::proto::v1::{
     BackupPolicy, BackupRetention, BackupVerb, BackupWork, Capture, JobSpec, RunBackup, Task, TaskOptions, TaskSpec,
 };
 use crate::time::WallTime;
+use crate::wire::Wire as _;
 
 /// The variables that give restic its password.
 pub const PASSWORD_VARIABLES: [&str; 3] = ["RESTIC_PASSWORD", "RESTIC_PASSWORD_FILE", "RESTIC_PASSWORD_COMMAND"];

@@ -1,7 +1,5 @@
 //! Validates commands, and decodes rejects from replies.
 
-use prost::Message;
-
 use super::kind::{Batching, traits};
 use super::{
     access, actor, alarm, auth, credential, job, kv, lease, network, service, task, tuple, volume, worker, workflow,
@@ -14,6 +12,7 @@ use crate::limits::{
 };
 use crate::proto::v1::{self, command, rejection};
 use crate::rules::damage;
+use crate::wire::Wire as _;
 
 /// Creates a command from `user` without a session. The cluster's own commands use [`auth::ROOT`].
 pub fn plain(user: &str, kind: command::Kind) -> v1::Command {

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use prost::Message as _;
-
 use super::schedule::Schedule;
 use super::{namespace, scheduling, service, task, workflow};
 use crate::error::Reject;
 use crate::limits::{JOB_NAME_BYTES_MAX, JOB_SPEC_BYTES_MAX, JOB_STEPS_MAX};
 use crate::proto::v1::{self, JobSpec, JobStep, TaskSpec, TimeSpan};
 use crate::time::WallTime;
+use crate::wire::Wire as _;
 
 fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
     Err(Reject::Invalid { field: field.into(), why })

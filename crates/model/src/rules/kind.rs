@@ -23,6 +23,7 @@ use crate::proto::v1::{
     SubmitWith, TaskSpec, change_actors, change_deployment, change_network, change_run, change_secret, change_tuples,
     control_job, volume_order,
 };
+use crate::wire::Wire as _;
 
 /// Who may send a command.
 #[derive(Clone, Copy, Debug)]
@@ -395,7 +396,7 @@ fn of_host(keep: &KeepHost) -> u32 {
 /// The commands within records are checked by `server::records`.
 fn of_records(request: &RecordRuns) -> u32 {
     // The margin is for the command's other fields.
-    if prost::Message::encoded_len(request) > crate::limits::COMMAND_BYTES_MAX - 1024 {
+    if request.encoded_len() > crate::limits::COMMAND_BYTES_MAX - 1024 {
         return format::LARGE_RUNS;
     }
     let is_new = |record: &RunRecord| record.kind.as_ref().is_some_and(workflow::needs_protocol);

@@ -4,8 +4,6 @@
 
 use std::time::Duration;
 
-use prost::Message as _;
-
 use super::{task, vm};
 use crate::error::Reject;
 use crate::limits::{
@@ -15,6 +13,7 @@ use crate::limits::{
 use crate::proto::v1::health_check::Way;
 use crate::proto::v1::template::OnChange;
 use crate::proto::v1::{File, Image, Package, Task, TaskOptions, Wasm};
+use crate::wire::Wire as _;
 
 /// The names of two drivers, and of the features of the workers that have them.
 pub const CONTAINER: &str = "container";

@@ -1,11 +1,10 @@
 //! Validates the row of a project.
 
-use prost::Message as _;
-
 use super::{job, namespace};
 use crate::error::Reject;
 use crate::limits::PROJECT_BYTES_MAX;
 use crate::proto::v1::PutProject;
+use crate::wire::Wire as _;
 
 pub(super) fn check_put(put: &PutProject) -> Result<(), Reject> {
     let bytes = put.encoded_len();

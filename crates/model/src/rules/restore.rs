@@ -1,6 +1,5 @@
 //! Validates the commands of a restored cluster, and names the releases that its workers report.
 
-use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::volume::copies::GENERATION_MAX;
@@ -10,6 +9,7 @@ use crate::error::Reject;
 use crate::limits::FORMER_WORK_BYTES_MAX;
 use crate::proto::v1::change_restore::Verb;
 use crate::proto::v1::{ChangeRestore, FormerWork, JobSpec, ReportReturn};
+use crate::wire::Wire;
 
 /// The variable that has an instance's [release](release_of), in hexadecimal.
 pub const RELEASE_VARIABLE: &str = "CAIRN_RELEASE";
@@ -18,7 +18,7 @@ pub const IS_HELD: &str = "the cluster is held after a restore; see: cairn resto
 
 /// A hash of what a service's instances run. It is a stored format, and never 0.
 pub fn release_of(spec: &JobSpec) -> u64 {
-    xxh3_64(&spec.steps.first().map(Message::encode_to_vec).unwrap_or_default()).max(1)
+    xxh3_64(&spec.steps.first().map(Wire::encode_to_vec).unwrap_or_default()).max(1)
 }
 
 /// The highest fencing token or generation that a worker has seen.

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use prost::Message;
-
 use super::{job, namespace, network, package, scheduling, service, template, vm, worker};
 use crate::error::Reject;
 use crate::limits::{
@@ -13,6 +11,7 @@ use crate::limits::{
 };
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{self, Attempt, Exit, Task, TaskPhase, TaskSpec};
+use crate::wire::Wire as _;
 
 /// The variable that carries the trace context of the submitting call. It is ignored when specifications are compared.
 pub const SUBMITTED_IN: &str = "CAIRN_TRACEPARENT";

@@ -1,12 +1,11 @@
 //! Validates a task's templates.
 
-use prost::Message as _;
-
 use super::{job, namespace, task};
 use crate::error::Reject;
 use crate::limits::{JOB_NAME_BYTES_MAX, TEMPLATE_INPUTS_MAX, TEMPLATES_BYTES_MAX, TEMPLATES_MAX};
 use crate::proto::v1::template::OnChange;
 use crate::proto::v1::{JobSpec, Task, Template};
+use crate::wire::Wire as _;
 
 /// The variable with the directory of the rendered templates.
 pub const TEMPLATE_DIR: &str = "TEMPLATE_DIR";

@@ -10,11 +10,11 @@ use bytes::Bytes;
 use cairn_model::io::{Clock, TaskHandle};
 use cairn_model::limits::{ANSWER_BYTES_MAX, ANSWER_PATIENCE, CONTROL_PERIOD, EVENTS_PATIENCE};
 use cairn_model::time::Monotonic;
+use cairn_model::wire::Wire;
 use cairn_server::Server;
 use cairn_server::budget::Room;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http_body::{Frame, SizeHint};
-use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -29,12 +29,12 @@ pub(super) struct Answer {
 
 impl Answer {
     /// Encodes one gRPC message on the calling thread.
-    pub(super) fn of(message: &impl Message) -> Result<Self, Status> {
+    pub(super) fn of(message: &impl Wire) -> Result<Self, Status> {
         Self::of_all(std::slice::from_ref(message))
     }
 
     /// Encodes consecutive messages of a gRPC stream.
-    pub(super) fn of_all(messages: &[impl Message]) -> Result<Self, Status> {
+    pub(super) fn of_all(messages: &[impl Wire]) -> Result<Self, Status> {
         let mut bytes = Vec::new();
         for message in messages {
             let len = message.encoded_len();
@@ -46,13 +46,13 @@ impl Answer {
             bytes.reserve(PREFIX_BYTES + len);
             bytes.push(0);
             bytes.extend_from_slice(&(len as u32).to_be_bytes());
-            message.encode(&mut bytes).expect("a vector has room");
+            message.append_to(&mut bytes);
         }
         Ok(Self { bytes, room: Room::default() })
     }
 
     /// Encodes the result of a read. A large result is encoded and freed on the reader pool.
-    pub(super) async fn of_read(server: &Server, message: impl Message + 'static, room: Room) -> Result<Self, Status> {
+    pub(super) async fn of_read(server: &Server, message: impl Wire + 'static, room: Room) -> Result<Self, Status> {
         match room.bytes() {
             bytes if server.budget.is_modest(bytes as u64) => Ok(Self { room, ..Self::of(&message)? }),
             _ => Box::pin(server.readers.run(move |_| Ok(Self { room, ..Self::of(&message)? }))).await?,

@@ -31,13 +31,13 @@ use cairn_model::proto::v1::watch_reply::Kind;
 use cairn_model::proto::v1::{self, LookEnd, MemberRole, RenewWorker, WatchReply, WatchRequest};
 use cairn_model::rules::format::SHARED_RENEWALS;
 use cairn_model::time::Monotonic;
+use cairn_model::wire::Wire as _;
 use cairn_raft::transport::REMOVED;
 use cairn_server::worker_renewals::WorkerRenewals;
 use cairn_server::{Caller, Server, desired, internal};
 use cairn_state::feed::Subscription;
 use cairn_state::{credential, member, network, task, volume, worker};
 use futures_util::stream::{self, BoxStream};
-use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 use xxhash_rust::xxh3::xxh3_64;
 

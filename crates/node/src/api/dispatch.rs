@@ -11,12 +11,12 @@ use cairn_model::io::{Handler, refused};
 use cairn_model::limits::{COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
 use cairn_model::proto::etcdserverpb::RANGE_STREAM;
 use cairn_model::time::Monotonic;
+use cairn_model::wire::Wire;
 use cairn_server::{Caller, Server, asked_timeout};
 use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{Method, Request, Response};
 use http_body_util::BodyExt as _;
-use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
@@ -121,12 +121,12 @@ impl Call {
     }
 
     /// Reads the request message of an etcd call.
-    pub(super) fn etcd_message<T: Message + Default>(&mut self) -> impl Future<Output = Result<T, Status>> {
+    pub(super) fn etcd_message<T: Wire>(&mut self) -> impl Future<Output = Result<T, Status>> {
         read(self.uri.path(), &mut self.body, COMMAND_BYTES_MAX, admission::larger_than_max)
     }
 
     /// Reads the request message of a Cairn call.
-    pub(super) fn message<T: Message + Default>(&mut self) -> impl Future<Output = Result<T, Status>> {
+    pub(super) fn message<T: Wire>(&mut self) -> impl Future<Output = Result<T, Status>> {
         read(self.uri.path(), &mut self.body, MESSAGE_BYTES_MAX, |found, most| {
             Status::out_of_range(format!("the message has {found} bytes; at most {most}"))
         })
@@ -134,7 +134,7 @@ impl Call {
 }
 
 /// Reads a whole body, which must be one message of at most `most` bytes.
-async fn read<T: Message + Default>(
+async fn read<T: Wire>(
     path: &str,
     body: &mut Body,
     most: usize,
@@ -168,6 +168,7 @@ async fn read<T: Message + Default>(
 
 #[cfg(test)]
 mod tests {
+    use cairn_model::proto::etcdserverpb::RangeRequest;
     use futures_util::{FutureExt as _, stream};
     use http_body::Frame;
     use http_body_util::StreamBody;
@@ -175,17 +176,18 @@ mod tests {
 
     use super::*;
 
-    fn message(bytes: &'static [u8], piece: usize) -> Result<String, Code> {
+    fn message(bytes: &'static [u8], piece: usize) -> Result<Bytes, Code> {
         let frames = bytes.chunks(piece).map(|piece| Ok::<_, Status>(Frame::data(Bytes::from_static(piece))));
         let mut body = Body::new(StreamBody::new(stream::iter(frames)));
-        read("", &mut body, 8, admission::larger_than_max).now_or_never().unwrap().map_err(|status| status.code())
+        let request = read::<RangeRequest>("", &mut body, 8, admission::larger_than_max).now_or_never().unwrap();
+        request.map(|request| request.key).map_err(|status| status.code())
     }
 
     #[test]
     fn a_body_is_one_message_in_any_pieces() {
         for piece in 1..12 {
             assert_eq!(message(b"\0\0\0\0\x04\x0a\x02hi", piece), Ok("hi".into()));
-            assert_eq!(message(b"\0\0\0\0\0", piece), Ok(String::new()));
+            assert_eq!(message(b"\0\0\0\0\0", piece), Ok(Bytes::new()));
             assert_eq!(message(b"\0\0\0\0\x09", piece), Err(Code::ResourceExhausted));
             assert_eq!(message(b"\x01\0\0\0\0", piece), Err(Code::Unimplemented));
             for broken in [&b""[..], b"\0\0", b"\0\0\0\0\x04\x0a", b"\0\0\0\0\0\0", b"\0\0\0\0\x01\xff"] {

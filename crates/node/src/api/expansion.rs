@@ -96,7 +96,7 @@ mod tests {
     use cairn_model::proto::etcdserverpb::TxnRequest;
     use cairn_model::proto::v1::command::Kind;
     use cairn_model::proto::v1::{Command, RecordRuns, RunRecord, run_record};
-    use prost::Message as _;
+    use cairn_model::wire::Wire as _;
 
     use super::*;
 

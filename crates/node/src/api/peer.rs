@@ -8,6 +8,7 @@ use cairn_model::ids::{Index, NodeId, Term};
 use cairn_model::limits::RECONNECT_PAUSE_MAX;
 use cairn_model::proto::v1::{self, RaftFrame, RaftFrameReply, SnapshotChunk, SnapshotRequest};
 use cairn_model::time::WallTime;
+use cairn_model::wire::Wire as _;
 use cairn_raft::codec;
 use cairn_raft::snapshot::Chunk;
 use cairn_raft::transport::{Hello, REMOVED};
@@ -15,7 +16,6 @@ use cairn_server::{Server, internal};
 use cairn_state::member;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::{self, BoxStream};
-use prost::Message as _;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 

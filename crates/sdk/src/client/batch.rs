@@ -11,8 +11,8 @@ use cairn_model::proto::v1::{Command, CommandBatch, reply};
 use cairn_model::rules::command;
 use cairn_model::rules::kind::{Batching, Growth, traits};
 use cairn_model::time::Monotonic;
+use cairn_model::wire::Wire as _;
 use futures_util::future::{BoxFuture, pending};
-use prost::Message;
 
 use super::{Client, ClientError, answer, unexpected};
 

@@ -11,8 +11,8 @@ use cairn_model::proto::v1::{Command, Run, RunEntry, RunRecord, Waits};
 use cairn_model::rules::format;
 use cairn_model::rules::kind::traits;
 use cairn_model::rules::workflow::{needs_protocol, pending_calls};
+use cairn_model::wire::Wire as _;
 use futures_util::future::BoxFuture;
-use prost::Message as _;
 
 use super::records::{Record, error};
 use super::run::Shared;

@@ -6,7 +6,7 @@ use cairn_model::proto::v1::run_entry::Kind;
 use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{self, RunName, RunRecord};
 use cairn_model::rules::{command, task};
-use prost::Message;
+use cairn_model::wire::Wire as _;
 
 /// A record that has no sequence number yet.
 pub(super) struct Record {

@@ -22,8 +22,8 @@ use cairn_model::proto::v1::{
 use cairn_model::rules::workflow::{Bounds, child_call_name, object, operation_text};
 use cairn_model::rules::{command, task};
 use cairn_model::time::WallTime;
+use cairn_model::wire::Wire as _;
 use futures_util::future::BoxFuture;
-use prost::Message;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};

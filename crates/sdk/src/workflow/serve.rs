@@ -24,6 +24,7 @@ use cairn_model::proto::v1::{DurableService, FollowReply, KeepHost, RecordRuns, 
 use cairn_model::rules::command;
 use cairn_model::rules::workflow::PROTOCOL;
 use cairn_model::time::Monotonic;
+use cairn_model::wire::Wire as _;
 use tokio::sync::Notify;
 
 use super::drive::{Inbox, drive};
@@ -377,7 +378,7 @@ impl Session {
         let records: Vec<RunRecord> = {
             let waiting = self.records();
             let fits = |(_, record): &&(u64, RunRecord)| {
-                bytes += prost::Message::encoded_len(record);
+                bytes += record.encoded_len();
                 bytes <= BATCH_BYTES_MAX
             };
             let some = waiting.iter().take(RUN_RECORDS_MAX).take_while(fits).count().max(1);

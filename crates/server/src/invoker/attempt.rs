@@ -9,11 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-
 use cairn_model::error::Fault;
 use cairn_model::limits::{OPERATIONS_MAX, SUSPICION_SILENCE, TICK};
 use cairn_model::proto::restate as wire;
-
 use cairn_model::proto::restate::output;
 use cairn_model::proto::v1::attempt_progress::{End, Failure};
 use cairn_model::proto::v1::operation::Kind;
@@ -22,11 +20,11 @@ use cairn_model::rules::workflow::Bounds;
 use cairn_model::rules::workflow::object::{BUILT_IN, check_operation};
 use cairn_model::spans::{self, Context, Span};
 use cairn_model::time::{Monotonic, WallTime};
+use cairn_model::wire::Wire as _;
 use cairn_state::workflow::object;
 use cairn_state::{calendar, format, workflow};
 use futures_util::StreamExt as _;
 use http_body_util::{BodyExt as _, StreamBody};
-use prost::Message as _;
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;

@@ -9,8 +9,8 @@ use cairn_model::proto::etcdserverpb::response_op::Response;
 use cairn_model::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{EnvVar, Reply, Resources, SubmitWith, TaskSpec, reply};
+use cairn_model::wire::Wire as _;
 use cairn_state::{command, namespace};
-use prost::Message as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -15,7 +15,7 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::workflow::object::{id_of, parse_id};
 use cairn_model::time::WallTime;
-use prost::Message;
+use cairn_model::wire::Wire;
 
 use super::frame::{self, Frame, kind};
 
@@ -37,7 +37,7 @@ impl<T: Into<String>> From<T> for Undecoded {
     }
 }
 
-pub(super) fn message<M: Message + Default>(frame: &Frame) -> Result<M, Undecoded> {
+pub(super) fn message<M: Wire>(frame: &Frame) -> Result<M, Undecoded> {
     let malformed = |error| Undecoded::Malformed(format!("a frame of type {:#06x} is malformed: {error}", frame.kind));
     M::decode(frame.body.clone()).map_err(malformed)
 }

@@ -14,8 +14,8 @@ use cairn_model::rules::workflow::object::{BUILT_IN, CANCEL_SIGNAL};
 use cairn_model::rules::workflow::operation_text;
 use cairn_model::table::Read;
 use cairn_model::time::WallTime;
+use cairn_model::wire::Wire as _;
 use cairn_state::workflow::{self, object};
-use prost::Message as _;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::frame::kind;

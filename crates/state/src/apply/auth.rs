@@ -10,7 +10,7 @@ use cairn_model::proto::v1::{ChangeAuth, ChangeAuthReply, NamespaceGrant, RoleRo
 use cairn_model::rules::auth::change::invalid;
 use cairn_model::rules::auth::{BUILT_IN, ROOT};
 use cairn_model::rules::format;
-use prost::Message;
+use cairn_model::wire::Wire as _;
 
 use crate::apply::{Apply, credential};
 use crate::rows::auth::Auth;

@@ -16,7 +16,7 @@ use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1;
 use cairn_model::rules::format;
 use cairn_model::rules::kv::{self, NoAnswer, check};
-use prost::Message;
+use cairn_model::wire::Wire as _;
 
 use crate::apply::Apply;
 use crate::rows::kv::index::{KeyIndex, Version};

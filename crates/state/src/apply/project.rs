@@ -4,7 +4,7 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{NAMESPACE_PROJECTS_BYTES_MAX, NAMESPACE_PROJECTS_MAX};
 use cairn_model::proto::v1::{PutProject, PutProjectReply};
 use cairn_model::rules::namespace::split;
-use prost::Message;
+use cairn_model::wire::Wire;
 
 use crate::apply::Apply;
 use crate::schema::{PROJECTS, ProjectKey};
@@ -19,7 +19,7 @@ pub(crate) fn put(apply: &mut Apply<'_>, put: &PutProject) -> Result<Result<PutP
     }
     let mut others = PROJECTS.under(namespace).values(&apply.rows)?;
     others.retain(|other| other.name != project.name);
-    let bytes = others.iter().chain([&project]).map(Message::encoded_len).sum();
+    let bytes = others.iter().chain([&project]).map(Wire::encoded_len).sum();
     for (what, used, limit) in
         [("projects", others.len() + 1, NAMESPACE_PROJECTS_MAX), ("project bytes", bytes, NAMESPACE_PROJECTS_BYTES_MAX)]
     {

@@ -5,7 +5,7 @@ use cairn_model::error::{Context as _, Fault};
 use cairn_model::limits::RECEIPTS_PER_CALLER_MAX;
 use cairn_model::proto::v1::{Command, Receipt, Reply, reply};
 use cairn_model::rules::auth::principal;
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 
 use crate::apply::Apply;
 use crate::rows::deploy::{has_expired, receipt};

@@ -20,7 +20,7 @@ use cairn_model::limits::{
 use cairn_model::proto::v1::{self, reply};
 use cairn_model::rules::format;
 use cairn_model::time::ClusterTime;
-use prost::Message;
+use cairn_model::wire::Wire as _;
 
 use crate::apply::Apply;
 use crate::command;

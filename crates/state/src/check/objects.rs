@@ -7,7 +7,7 @@ use cairn_model::proto::v1::{ObjectSize, Run};
 use cairn_model::rules::workflow::is_ended;
 use cairn_model::rules::workflow::object::id_of;
 use cairn_model::table::Read;
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 
 use super::Check;
 use crate::rows::workflow::find;

@@ -19,7 +19,7 @@ use cairn_model::proto::v1;
 use cairn_model::rules::actor::{ACTIVATIONS, STATES};
 use cairn_model::rules::format;
 use cairn_model::table::TABLES;
-use prost::Message;
+use cairn_model::wire::Wire as _;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::head_digest;

@@ -23,6 +23,7 @@ use cairn_model::io::Disk;
 use cairn_model::limits::{CHECKPOINT_BYTES_MAX, DEFRAGMENT_CHANGES_MAX, DEFRAGMENT_ROUNDS_MAX};
 use cairn_model::proto::v1;
 use cairn_model::table::{Read, TABLES, Table};
+use cairn_model::wire::Wire as _;
 use redb::Durability;
 
 use super::reader::StateReader;
@@ -227,7 +228,7 @@ impl Copy {
             if last {
                 let mut head = txn.open_table(HEAD).context(what)?;
                 let sum = v1::Head { rows_digest: self.digest, ..read_head(&head)? };
-                head.insert((), &*prost::Message::encode_to_vec(&sum)).context(what)?;
+                head.insert((), &*sum.encode_to_vec()).context(what)?;
             }
         }
         if !last {

@@ -7,7 +7,7 @@ use cairn_model::limits::REFUSAL_BYTES_MAX;
 use cairn_model::proto::v1::{self, command, reply};
 use cairn_model::rules::format;
 use cairn_model::rules::kv::NoAnswer;
-use prost::Message;
+use cairn_model::wire::Wire as _;
 
 use super::meter::{self, Meter};
 use crate::apply::namespace::blobs;

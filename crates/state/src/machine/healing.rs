@@ -12,6 +12,7 @@ use cairn_model::io::Disk;
 use cairn_model::proto::v1;
 use cairn_model::rules::format;
 use cairn_model::table::Table;
+use cairn_model::wire::Wire as _;
 
 use super::rescue::head_of;
 use super::{State, StateReader};
@@ -87,7 +88,7 @@ impl State {
 
 /// A row may be wrong under a right checksum. A member that is left out introduces itself when it connects.
 fn is_usable_member(key: &[u8], value: &[u8]) -> bool {
-    let member = <v1::Member as prost::Message>::decode(value).unwrap_or_default();
+    let member = v1::Member::decode(value).unwrap_or_default();
     schema::MEMBERS.decode_key(key).is_ok_and(|id| id.0 == member.id)
         && member.address.parse::<cairn_model::ids::Address>().is_ok()
 }

@@ -32,7 +32,7 @@ use cairn_model::proto::v1;
 use cairn_model::rules::format;
 use cairn_model::table::Table;
 use cairn_model::time::ClusterTime;
-use prost::Message;
+use cairn_model::wire::Wire as _;
 use redb::{Database, Durability, WriteTransaction};
 use xxhash_rust::xxh3::xxh3_64;
 

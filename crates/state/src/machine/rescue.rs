@@ -15,7 +15,7 @@ use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1::{self, WorkerStatus};
 use cairn_model::rules::auth::ROOT;
 use cairn_model::table::{TABLES, Table};
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 use redb::TableHandle as _;
 
 use crate::check::Report;

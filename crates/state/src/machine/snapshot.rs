@@ -14,7 +14,7 @@ use cairn_model::limits::{CHECKPOINT_BYTES_MAX, TOKENS_BEYOND_A_COPY};
 use cairn_model::proto::v1;
 use cairn_model::rules::format;
 use cairn_model::table::{Read, TABLES};
-use prost::Message;
+use cairn_model::wire::Wire as _;
 use redb::Durability;
 
 use super::head_digest;

@@ -9,6 +9,7 @@ use cairn_model::proto::etcdserverpb::AlarmMember;
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1::{Damage, LeaseRow, Member, SessionRow};
 use cairn_model::table::Table;
+use cairn_model::wire::Wire;
 
 use crate::storage::{Codec, Decode, Encode, Key, KeyBytes, Malformed, Proto, TableOf, key};
 
@@ -115,6 +116,6 @@ impl Codec for KeyValue {
     }
 
     fn decode_owned(bytes: Vec<u8>) -> Result<Self, Malformed> {
-        Ok(prost::Message::decode(Bytes::from(bytes))?)
+        Ok(Wire::decode(Bytes::from(bytes))?)
     }
 }

@@ -11,7 +11,7 @@ use cairn_model::ids::Index;
 use cairn_model::io::{Disk, open_for_database};
 use cairn_model::proto::v1;
 use cairn_model::rules::format;
-use prost::Message;
+use cairn_model::wire::Wire as _;
 use redb::backends::InMemoryBackend;
 use redb::{
     Builder, Database, DatabaseError, ReadableTable, StorageBackend as _, StorageError, TableDefinition,

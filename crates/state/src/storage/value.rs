@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::marker::PhantomData;
 
-use prost::Message;
+use cairn_model::wire::Wire;
 
 use super::key::{Decode, Encode, KeyBytes, decode_whole};
 
@@ -32,7 +32,7 @@ pub trait Codec {
 /// A protobuf message.
 pub struct Proto<M>(PhantomData<M>);
 
-impl<M: Message + Default> Codec for Proto<M> {
+impl<M: Wire> Codec for Proto<M> {
     type Value = M;
     type Borrowed = M;
 

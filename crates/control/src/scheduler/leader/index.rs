@@ -11,8 +11,8 @@ use cairn_model::proto::v1::scheduling::Strategy;
 use cairn_model::proto::v1::{Scheduling, Task, Worker, WorkerStatus};
 use cairn_model::rules::host_path;
 use cairn_model::rules::scheduling::label;
+use cairn_model::wire::Wire as _;
 use cairn_state::{room, scheduling, task};
-use prost::Message as _;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::fleet::Fleet;

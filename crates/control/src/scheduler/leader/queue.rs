@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_model::proto::v1::{Resources, Task};
 use cairn_model::rules::secret;
 use cairn_model::time::ClusterTime;
+use cairn_model::wire::Wire as _;
 use cairn_state::{namespace, scheduling, service, task, worker};
-use prost::Message as _;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::fleet::{Fleet, Offer};

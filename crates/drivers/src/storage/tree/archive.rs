@@ -20,7 +20,7 @@ use cairn_model::proto::v1::tree_entry::{Attribute, Extent, Kind};
 use cairn_model::proto::v1::{Tree, TreeEntry};
 use cairn_model::rules::volume::tree::data_bytes;
 use cairn_model::transfer::hex;
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 use ring::digest::{Context as Sha256, SHA256};
 use serde::{Deserialize, Serialize};
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};

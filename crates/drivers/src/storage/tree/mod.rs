@@ -28,7 +28,7 @@ use bytes::Bytes;
 use cairn_model::limits::TREE_BYTES_MAX;
 use cairn_model::proto::v1::{Tree, TreeEntry, VolumeFile};
 use cairn_model::rules::volume::tree;
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 
 /// A valid tree, with the position of each extent in its stream.
 pub struct Layout {

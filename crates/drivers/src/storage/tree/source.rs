@@ -12,7 +12,7 @@ use bytes::Bytes;
 use cairn_model::limits::TREE_BYTES_MAX;
 use cairn_model::proto::v1::tree_entry::{Attribute, Extent, Kind};
 use cairn_model::proto::v1::{Tree, TreeEntry};
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 use rustix::fs::{AtFlags, Dir, FileType, OFlags, SeekFrom, fgetxattr, flistxattr, readlinkat, seek, statat};
 use rustix::io::Errno;
 

@@ -3,20 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use prost::Message;
-
 use crate::error::KvReject;
 use crate::limits::{REQUEST_BYTES_MAX, TXN_ALL_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use crate::wire::Wire;
 
 fn check_key(key: &[u8]) -> Result<(), KvReject> {
     if key.is_empty() { Err(KvReject::KeyMissing) } else { Ok(()) }
 }
 
-fn check_size(message: &impl Message) -> Result<(), KvReject> {
+fn check_size(message: &impl Wire) -> Result<(), KvReject> {
     match message.encoded_len() {
         len if len > REQUEST_BYTES_MAX => Err(KvReject::TooLarge(len as u64)),
         _ => Ok(()),

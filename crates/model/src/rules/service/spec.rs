@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use prost::Message as _;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::Reject;
@@ -14,6 +13,7 @@ use crate::limits::{
 use crate::proto::v1::health_check::Way;
 use crate::proto::v1::{self, JobSpec, Service, TaskOptions, TaskSpec};
 use crate::rules::{namespace, publish, task, vm};
+use crate::wire::Wire as _;
 
 fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
     Err(Reject::Invalid { field: field.into(), why })

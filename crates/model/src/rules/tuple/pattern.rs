@@ -1,11 +1,10 @@
 //! Fields and patterns: their bounds, and what matches what.
 
-use prost::Message as _;
-
 use crate::limits::{TUPLE_BYTES_MAX, TUPLE_FIELDS_MAX};
 use crate::proto::v1::pattern_field::{Test, Type};
 use crate::proto::v1::tuple_field::Value;
 use crate::proto::v1::{PatternField, TupleField};
+use crate::wire::Wire as _;
 
 /// The bytes that fields count as.
 pub fn bytes(fields: &[TupleField]) -> u64 {

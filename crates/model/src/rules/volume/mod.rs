@@ -6,8 +6,6 @@ pub mod orders;
 pub mod sharing;
 pub mod tree;
 
-use prost::Message;
-
 pub(crate) use self::copies::check_report;
 pub use self::copies::inventory_hash;
 pub(crate) use self::orders::check_order;
@@ -15,6 +13,7 @@ use super::task;
 use crate::error::Reject;
 use crate::limits::{MANIFEST_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use crate::proto::v1::Manifest;
+use crate::wire::Wire as _;
 
 /// Always fails, with `Reject::Invalid` for this field.
 pub fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {

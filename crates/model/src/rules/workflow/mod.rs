@@ -5,8 +5,6 @@ pub mod object;
 
 use std::collections::BTreeSet;
 
-use prost::Message;
-
 pub use self::bounds::Bounds;
 use super::task;
 use crate::error::Reject;
@@ -20,6 +18,7 @@ use crate::proto::v1::{
     self, ChangeRun, ConfigureWorkflow, KeepHost, PendingCall, RecordRuns, ResetRun, Run, RunEnd, RunEntry, RunState,
     SignalRun, StepDone, durable_service, run_entry,
 };
+use crate::wire::Wire as _;
 
 /// The newest protocol between workflow hosts and the cluster. It also names the rules of replay.
 pub const PROTOCOL: u32 = 1;

@@ -3,11 +3,11 @@
 use cairn_model::proto::etcdserverpb::{RangeRequest, TxnRequest};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::reply;
+use cairn_model::wire::Wire;
 use cairn_server::budget::Room;
 use cairn_server::query::Query;
 use cairn_server::{Caller, ReadOptions, Server};
 use cairn_state::kv;
-use prost::Message;
 use tonic::Status;
 
 use super::{Headed, execute, only, rejected, sign, unread};
@@ -67,7 +67,7 @@ async fn read(
     server: &Server,
     options: ReadOptions,
     caller: &Caller,
-    query: impl Query<Answer: Headed + Message>,
+    query: impl Query<Answer: Headed + Wire>,
 ) -> Result<Answer, Status> {
     let mut room = Room::default();
     let (_, answer) = server.read_within(&mut room, options, caller, query).await.map_err(unread)?;

@@ -20,6 +20,7 @@ use cairn_model::proto::etcdserverpb::{
 use cairn_model::proto::v1::cluster_server::Cluster as _;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{self, BackupHead, reply};
+use cairn_model::wire::Wire as _;
 use cairn_raft::snapshot::Copied;
 use cairn_server::query::HashUpto;
 use cairn_server::{Caller, ReadOptions, Server, internal};
@@ -27,7 +28,6 @@ use cairn_state::kv::signed;
 use cairn_state::{alarm, backup, defragment, machine, snapshot};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
-use prost::Message;
 use tonic::{Code, Request, Response, Status};
 
 use super::{answer, enter, header, only, rejected, unread};

@@ -6,8 +6,8 @@ use cairn_model::limits::IDEMPOTENCY_HEADER_BYTES_MAX;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{GetReceipt, Reply, reply};
 use cairn_model::rules::format;
+use cairn_model::wire::Wire as _;
 use cairn_server::internal;
-use prost::Message as _;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::route::{Outcome, Request, ask, conflict};

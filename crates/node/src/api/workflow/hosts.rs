@@ -10,11 +10,11 @@ use cairn_model::limits::{
 };
 use cairn_model::proto::v1::{self, FollowReply, FollowRequest, Run, RunNews};
 use cairn_model::time::Monotonic;
+use cairn_model::wire::Wire as _;
 use cairn_server::{Caller, Server, internal};
 use cairn_state::table::View;
 use cairn_state::workflow;
 use futures_util::stream::{self, BoxStream};
-use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use crate::api::Entered;

@@ -24,6 +24,7 @@ use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
 
 use cairn_model::limits::ACTOR_MESSAGE_BYTES_MAX;
+use cairn_model::wire::Wire;
 
 /// A batch ends with the frame that reaches this size.
 const BATCH_BYTES: usize = 64 * 1024;
@@ -43,7 +44,7 @@ impl<T> Default for Frames<T> {
     }
 }
 
-impl<T: prost::Message> Frames<T> {
+impl<T: Wire> Frames<T> {
     fn push(&mut self, frame: T) {
         if !self.is_closed {
             self.queue.push_back(frame);

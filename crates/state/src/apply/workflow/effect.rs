@@ -25,7 +25,7 @@ use cairn_model::rules::kind::traits;
 use cairn_model::rules::namespace;
 use cairn_model::rules::workflow::{check_change_within, check_name, check_value, is_ended, path};
 use cairn_model::spans;
-use prost::Message;
+use cairn_model::wire::Wire as _;
 
 use super::change::start;
 use super::object::{self, Awaited};

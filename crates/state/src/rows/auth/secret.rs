@@ -4,7 +4,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as URL_BASE64;
 use cairn_model::proto::v1::UserToken;
-use prost::Message;
+use cairn_model::wire::Wire as _;
 use ring::hmac;
 
 /// Whether a stored password is one that came from etcd.

@@ -15,6 +15,7 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::route::{PROXY_JOB, options_of};
 use cairn_model::table::Read;
+use cairn_model::wire::Wire as _;
 
 pub use self::permit::{check_plan, rule_warnings};
 use crate::rows::{job, publish, secret, service, task};
@@ -97,7 +98,7 @@ fn backend(rows: &impl Read, task: &Task, port: &Port) -> Result<Option<Backend>
 fn truncate(backends: &mut Vec<Backend>) {
     let mut bytes = 0;
     backends.retain(|backend| {
-        bytes += prost::Message::encoded_len(backend) + 3;
+        bytes += backend.encoded_len() + 3;
         bytes <= ROUTE_BACKENDS_BYTES_MAX
     });
 }

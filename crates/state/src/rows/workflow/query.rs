@@ -8,7 +8,7 @@ use cairn_model::limits::{RUN_PAGE_BYTES, RUNS_PAGE_MAX};
 use cairn_model::proto::v1::{self, Run, RunEntry, RunName, RunState};
 use cairn_model::rules::workflow::{self, matches, object};
 use cairn_model::table::Read;
-use prost::Message;
+use cairn_model::wire::Wire as _;
 
 use super::{find, host};
 use crate::schema::{

@@ -14,10 +14,10 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::namespace;
 use cairn_model::time::ClusterTime;
+use cairn_model::wire::Wire as _;
 use cairn_simdisk::SimDisk;
 use cairn_state::machine::State;
 use cairn_state::{command, format, task, worker};
-use prost::Message as _;
 
 use super::Scheduler;
 use crate::controller::Services;

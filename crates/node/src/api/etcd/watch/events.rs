@@ -7,9 +7,9 @@ use cairn_model::proto::etcdserverpb::WatchResponse;
 use cairn_model::proto::mvccpb::event::EventType;
 use cairn_model::proto::mvccpb::{Event, KeyValue};
 use cairn_model::time::Monotonic;
+use cairn_model::wire::Wire as _;
 use cairn_state::kv::{self, Change, Store};
 use cairn_state::table::View;
-use prost::Message;
 
 use crate::api::Entered;
 

@@ -28,6 +28,7 @@ use cairn_model::proto::etcdserverpb::watch_create_request::FilterType;
 use cairn_model::proto::etcdserverpb::watch_request::RequestUnion;
 use cairn_model::proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use cairn_model::time::Monotonic;
+use cairn_model::wire::Wire;
 use cairn_server::budget::Room;
 use cairn_server::{Caller, Server, internal};
 use cairn_state::auth::Auth;
@@ -35,7 +36,6 @@ use cairn_state::kv::{Change, Store};
 use cairn_state::table::View;
 use cairn_state::{credential, kv};
 use futures_util::stream::{self, BoxStream};
-use prost::Message;
 use tonic::{Request, Status, Streaming};
 
 use self::events::{Batch, Watch};
@@ -349,7 +349,7 @@ impl Watching {
                     let header = etcd::header(&self.server, kv::signed(upto));
                     let answers =
                         watch.answers(WatchResponse { header, watch_id: *id, events, ..WatchResponse::default() });
-                    queued += answers.iter().map(Message::encoded_len).sum::<usize>();
+                    queued += answers.iter().map(Wire::encoded_len).sum::<usize>();
                     if !self.server.budget.try_grow_events(&mut self.room, queued) {
                         self.room_wanted = Some(queued);
                         return Ok(());

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use cairn_model::proto::etcdserverpb::watch_server::Watch;
 use cairn_model::proto::etcdserverpb::{WatchRequest, WatchResponse};
+use cairn_model::wire::Coder;
 use cairn_server::Server;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -12,9 +13,7 @@ use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
 use tonic::body::Body;
-use tonic::codec::Codec as _;
 use tonic::{Request, Response, Status, Streaming};
-use tonic_prost::ProstCodec;
 
 use super::{Batches, Watching};
 use crate::api::answer::Answer;
@@ -33,7 +32,7 @@ impl WatchService {
 
     /// Answers an admitted call. The generated server would keep each message in a buffer outside of the budget.
     pub(in crate::api) fn call(self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
-        let decoder = ProstCodec::<WatchResponse, WatchRequest>::default().decoder();
+        let decoder = Coder::<WatchRequest>::default();
         let request = Request::from_http(request.map(|body| Streaming::new_request(decoder, body, None, None)));
         let batches = Watching::open(self.server.clone(), self.events_max, request)?.batches();
         let unsent = Unsent(Arc::new(Mutex::new(Some(batches))));

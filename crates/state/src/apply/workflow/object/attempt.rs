@@ -23,7 +23,7 @@ use cairn_model::rules::workflow::object::{
     BUILT_IN, OWN_TIMER, check_operation, check_outcome, failure, id_of, is_deployed,
 };
 use cairn_model::rules::workflow::{self, is_ended};
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 
 use super::operate::{self, Actor, Done};
 use super::{directory, entry_of, invocation, share, value};

@@ -15,6 +15,7 @@ use cairn_model::rules::format;
 use cairn_model::rules::workflow::object::{ID_BYTES, OWN_TIMER, check_key, failure, id_of, is_deployed};
 use cairn_model::rules::workflow::{invalid, path};
 use cairn_model::spans;
+use cairn_model::wire::Wire as _;
 
 use super::{attempt, cycle, directory, entry_of, invocation, queue, results, share, store};
 use crate::apply::Apply;
@@ -133,7 +134,7 @@ pub(super) fn invoke(
         )?)
     };
     let has_room = has_room.and(share::check(apply, &name, true)?);
-    if let Err(reject) = retention::make_room(apply, &name, Growth::Run(prost::Message::encoded_len(call) as u64))?
+    if let Err(reject) = retention::make_room(apply, &name, Growth::Run(call.encoded_len() as u64))?
         .and(has_room)
         .and_then(|()| check_live(apply))
     {

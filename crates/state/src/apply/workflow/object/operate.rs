@@ -16,7 +16,7 @@ use cairn_model::rules::workflow::object::{
     BUILT_IN, CANCEL_SIGNAL, check_bytes, check_invoke_within, check_signal, failure, id_of, is_deployed,
 };
 use cairn_model::rules::workflow::{invalid, is_ended, path};
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 
 use super::invoke::{Origin, invoke, run_key};
 use super::{entry_of, results, store, value};

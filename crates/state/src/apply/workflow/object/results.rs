@@ -8,7 +8,7 @@ use cairn_model::rules::damage::Subject;
 use cairn_model::rules::workflow::is_ended;
 use cairn_model::rules::workflow::object::{id_of, is_deployed};
 use cairn_model::table::Read;
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 
 use super::{counters_mut, entry_of};
 use crate::apply::Apply;

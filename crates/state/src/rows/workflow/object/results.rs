@@ -9,7 +9,7 @@ pub(crate) use cairn_model::rules::workflow::object::parse_id;
 use cairn_model::rules::workflow::object::{ID_BYTES, id_of};
 use cairn_model::table::Read;
 use cairn_model::time::WallTime;
-use prost::Message as _;
+use cairn_model::wire::Wire as _;
 use ring::digest::{SHA256, digest};
 
 use super::outcome_of;
