@@ -22,9 +22,18 @@ impl Checked {
     /// # Errors
     /// Names the part that is missing or out of bounds.
     pub fn new(command: v1::Command) -> Result<Self, Reject> {
+        Self::of_boxed(Box::new(command))
+    }
+
+    /// Like [`Self::new`]. A command has over a kilobyte, so a future that holds one across an `await` boxes it first.
+    ///
+    /// # Errors
+    /// See [`Self::new`].
+    #[doc(hidden)]
+    pub fn of_boxed(command: Box<v1::Command>) -> Result<Self, Reject> {
         check(&command)?;
         let encoded = command.encode_to_vec().into();
-        Ok(Self { command: Box::new(command), encoded })
+        Ok(Self { command, encoded })
     }
 
     /// Decodes and checks a command.

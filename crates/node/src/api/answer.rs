@@ -1,6 +1,7 @@
 //! Response bodies. A large one holds a reservation in the memory budget, is sent in chunks, and is dropped if the
 //! client stops reading.
 
+use std::future::ready;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::{Context, Poll};
@@ -13,6 +14,7 @@ use cairn_model::time::Monotonic;
 use cairn_model::wire::Wire;
 use cairn_server::Server;
 use cairn_server::budget::Room;
+use futures_util::future::Either;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http_body::{Frame, SizeHint};
 use tonic::Status;
@@ -52,11 +54,18 @@ impl Answer {
     }
 
     /// Encodes the result of a read. A large result is encoded and freed on the reader pool.
-    pub(super) async fn of_read(server: &Server, message: impl Wire + 'static, room: Room) -> Result<Self, Status> {
-        match room.bytes() {
-            bytes if server.budget.is_modest(bytes as u64) => Ok(Self { room, ..Self::of(&message)? }),
-            _ => Box::pin(server.readers.run(move |_| Ok(Self { room, ..Self::of(&message)? }))).await?,
+    pub(super) fn of_read(
+        server: &Server,
+        message: impl Wire + 'static,
+        room: Room,
+    ) -> impl Future<Output = Result<Self, Status>> {
+        if server.budget.is_modest(room.bytes() as u64) {
+            return Either::Left(ready(Self::of(&message).map(|answer| Self { room, ..answer })));
         }
+        // Boxed, so that the caller's future needs no room for the message.
+        Either::Right(Box::pin(
+            async move { server.readers.run(move |_| Ok(Self { room, ..Self::of(&message)? })).await? },
+        ))
     }
 
     /// Builds a gRPC response.

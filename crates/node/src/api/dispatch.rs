@@ -183,6 +183,17 @@ mod tests {
         request.map(|request| request.key).map_err(|status| status.code())
     }
 
+    /// A call's future is copied several times before it runs.
+    #[test]
+    fn the_futures_of_frequent_calls_are_small() {
+        fn size<F>(_: fn(Call) -> F) -> usize {
+            size_of::<F>()
+        }
+        let of_etcd = [size(kv::range), size(kv::put), size(kv::txn), size(kv::delete_range)];
+        let of_store = [size(store::execute), size(store::pass_on), size(store::query)];
+        assert!(of_etcd.iter().chain(&of_store).all(|bytes| *bytes <= 2_048), "{of_etcd:?}, {of_store:?}");
+    }
+
     #[test]
     fn a_body_is_one_message_in_any_pieces() {
         for piece in 1..12 {

@@ -46,7 +46,7 @@ fn check_hedge(Call { server, metadata, .. }: &Call) -> Result<(), Status> {
 
 pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     check_hedge(&call)?;
-    let mut command: Command = call.message().await?;
+    let mut command: Box<Command> = Box::new(call.message().await?);
     let Call { server, caller, deadline, metadata, span, .. } = call;
     span.iter().zip(&command.kind).for_each(|(span, kind)| span.name_command(kind));
     forward::check_name(server.identity, &metadata)?;
@@ -81,7 +81,7 @@ pub(super) async fn execute(mut call: Call) -> Result<Answer, Status> {
     }
     let invalid = |reject: Reject| Status::invalid_argument(reject.to_string());
     command.kind.as_ref().map_or(Ok(()), |kind| check_txns(kind, server.bounds.txn_operations)).map_err(invalid)?;
-    let command = Checked::new(command).map_err(invalid)?;
+    let command = Checked::of_boxed(command).map_err(invalid)?;
     super::blobs::check_sizes(&server, command.kind()).await?;
     let registers = match command.kind() {
         Kind::ChangeActors(v1::ChangeActors { node, change: Some(Put(_)), .. }) => Some(node),
@@ -153,15 +153,15 @@ pub(super) async fn pass_on(mut call: Call) -> Result<Answer, Status> {
 
 pub(super) async fn query(mut call: Call) -> Result<Answer, Status> {
     check_hedge(&call)?;
-    let query: v1::QueryRequest = call.message().await?;
+    let query: Box<v1::QueryRequest> = Box::new(call.message().await?);
     call.span.iter().zip(&query.kind).for_each(|(span, kind)| span.name_query(kind));
     let mut room = Room::default();
-    let reply = call.server.query_within(&mut room, query, &call.caller, call.deadline).await?;
+    let reply = Box::new(call.server.query_within(&mut room, *query, &call.caller, call.deadline).await?);
     if let Some(query_reply::Kind::Rejection(rejection)) = &reply.kind {
         call.span.iter().for_each(|span| span.reject());
         check_token(&call.caller, rejection)?;
     }
-    Answer::of_read(&call.server, reply, room).await
+    Answer::of_read(&call.server, *reply, room).await
 }
 
 /// Notes the span of a call in the run that it starts, or in its task if the specification has room for that.

@@ -164,12 +164,16 @@ impl Host {
     }
 
     /// `None` if the outcome is unknown.
-    async fn execute(&self, kind: Kind) -> Option<reply::Kind> {
+    fn execute(&self, kind: Kind) -> impl Future<Output = Option<reply::Kind>> {
         // A renewal must leave time for another.
         let timeout = if matches!(kind, Kind::KeepHost(_)) { WORKER_ATTEMPT } else { HOST_LEASE };
-        match Checked::new(command::plain(ROOT, kind)) {
-            Ok(command) => self.server.execute(command, self.server.io.clock.now() + timeout).await.ok()?.kind,
-            Err(reject) => Some(reply::Kind::Rejection(command::rejection(&reject))),
+        // Outside the future, which then need not hold the large `kind`.
+        let checked = Checked::new(command::plain(ROOT, kind));
+        async move {
+            match checked {
+                Ok(command) => self.server.execute(command, self.server.io.clock.now() + timeout).await.ok()?.kind,
+                Err(reject) => Some(reply::Kind::Rejection(command::rejection(&reject))),
+            }
         }
     }
 

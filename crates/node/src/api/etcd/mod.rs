@@ -26,7 +26,7 @@ use cairn_model::proto::etcdserverpb::{
     LeaseRevokeResponse, LeaseTimeToLiveResponse, PutResponse, RangeResponse, ResponseHeader, TxnResponse,
 };
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::reply;
+use cairn_model::proto::v1::{self, reply};
 use cairn_model::time::Monotonic;
 use cairn_server::{Caller, Server};
 use cairn_state::command::{self, Checked};
@@ -103,27 +103,36 @@ pub fn enter(entered: &Arc<AtomicUsize>, max: usize) -> Result<Entered, Status> 
 ///
 /// # Errors
 /// The reject or failure, as an etcd error.
-pub async fn execute<T>(
+pub fn execute<T>(
     server: &Server,
     caller: &Caller,
     kind: Kind,
     deadline: Monotonic,
     pick: fn(reply::Kind) -> Option<T>,
+) -> impl Future<Output = Result<T, Status>> {
+    // An `async fn` would keep room for several copies of `kind`, and each move of the future would copy that.
+    execute_boxed(server, caller, Box::new(caller.command(kind)), deadline, pick)
+}
+
+async fn execute_boxed<T>(
+    server: &Server,
+    caller: &Caller,
+    mut command: Box<v1::Command>,
+    deadline: Monotonic,
+    pick: fn(reply::Kind) -> Option<T>,
 ) -> Result<T, Status> {
     caller.may_propose().map_err(|reject| rejected(&reject.into()))?;
-    let mut command = caller.command(kind);
     server.fill_in(&mut command).await?;
-    let command = Checked::new(command).map_err(|reject| rejected(&reject))?;
+    let command = Checked::of_boxed(command).map_err(|reject| rejected(&reject))?;
     let reply = loop {
-        match server.execute_borrowed(&command, deadline).await {
+        let status = match server.execute_borrowed(&command, deadline).await {
             // The leader has failed or stepped down, and this member does not know its successor yet.
-            Err(status) if is_not_done(&status) && status.code() == Code::Unavailable => {
-                sometimes!("a request of one of etcd's clients waited for another leader");
-                if !server.pause(deadline).await {
-                    return Err(failed(status));
-                }
-            }
+            Err(status) if is_not_done(&status) && status.code() == Code::Unavailable => status,
             outcome => break outcome.map_err(failed)?,
+        };
+        sometimes!("a request of one of etcd's clients waited for another leader");
+        if !server.pause(deadline).await {
+            return Err(failed(status));
         }
     };
     match reply.kind {

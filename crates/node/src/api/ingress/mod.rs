@@ -26,7 +26,8 @@ use cairn_model::limits::{INGRESS_BYTES_MAX, INGRESS_REQUESTS_MAX, REQUEST_TIMEO
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::durable_service::Kind as ServiceKind;
 use cairn_model::proto::v1::{
-    CallOutcome, DurableService, HandlerAccess, HandlerName, InvocationName, Invoke, NamedText, SignalInvocation, reply,
+    CallOutcome, Command, DurableService, HandlerAccess, HandlerName, InvocationName, Invoke, NamedText,
+    SignalInvocation, reply,
 };
 use cairn_server::invoker::commands::{NO_CODE, awakeable};
 use cairn_server::{Caller, Server, internal};
@@ -273,23 +274,39 @@ impl Ingress {
     }
 
     /// Commits a command. If it `is_idempotent`, it is proposed again while its outcome is unknown.
-    async fn execute(&self, caller: &Caller, kind: Kind, is_idempotent: bool) -> Result<reply::Kind, Refusal> {
+    fn execute(
+        &self,
+        caller: &Caller,
+        kind: Kind,
+        is_idempotent: bool,
+    ) -> impl Future<Output = Result<reply::Kind, Refusal>> {
+        self.execute_boxed(caller, Box::new(caller.command(kind)), is_idempotent)
+    }
+
+    async fn execute_boxed(
+        &self,
+        caller: &Caller,
+        mut command: Box<Command>,
+        is_idempotent: bool,
+    ) -> Result<reply::Kind, Refusal> {
         caller.may_propose().map_err(|reject| (401, reject.to_string()))?;
-        let (server, mut command) = (&self.server, caller.command(kind));
+        let server = &self.server;
         server.fill_in(&mut command).await.map_err(unserved)?;
-        let (command, until) = (Checked::new(command).map_err(refused)?, server.io.clock.now() + PATIENCE);
+        let (command, until) = (Checked::of_boxed(command).map_err(refused)?, server.io.clock.now() + PATIENCE);
         let mut unknown = None;
         loop {
-            match server.execute_borrowed(&command, server.deadline_in(None)).await.map(|reply| reply.kind) {
+            let status = match server.execute_borrowed(&command, server.deadline_in(None)).await.map(|reply| reply.kind)
+            {
                 Ok(Some(reply::Kind::Rejection(it))) if let Some(reject) = command::reject(&it) => {
                     return Err(refused(reject));
                 }
                 Ok(reply) => return reply.ok_or_else(|| (500, "the reply is from a newer version".into())),
-                Err(status) if status.code() == Code::Aborted && is_idempotent && server.pause(until).await => {
-                    unknown = Some(status)
-                }
-                Err(status) if status.code() == Code::Unavailable && server.pause(until).await => {}
-                Err(status) => return Err(unserved(unknown.unwrap_or(status))),
+                Err(status) => status,
+            };
+            match status.code() {
+                Code::Aborted if is_idempotent && server.pause(until).await => unknown = Some(status),
+                Code::Unavailable if server.pause(until).await => {}
+                _ => return Err(unserved(unknown.unwrap_or(status))),
             }
         }
     }
