@@ -417,7 +417,17 @@ impl Core {
         (self.leads() && self.handed_over != Some(term)).then_some((Term(term), self.last_change))
     }
 
-    /// Answers a follower's read-index request under the leader lease, without a quorum round.
+    /// Whether this member is a leader that can answer reads, and forms a quorum with `follower` alone.
+    pub(crate) fn is_quorum_with(&self, follower: NodeId) -> bool {
+        let voters = &self.conf_state.voters;
+        let are_voters = voters.contains(&self.config.id.0) && voters.contains(&follower.0);
+        let is_quorum = are_voters && voters.len() <= 3 && !self.is_joint();
+        // Before its first commit, a leader may not know all that its predecessor has committed.
+        is_quorum && self.reign().is_some() && self.committed_term() == self.term()
+    }
+
+    /// Answers a follower's read-index request without a quorum round. [`Reads`](crate::reads::Reads) decides when
+    /// that is safe.
     ///
     /// # Errors
     /// The request is malformed.

@@ -6,6 +6,10 @@
 //! round was **sent**, by the responders' clocks. The lease is shortened to allow for a clock drift of
 //! [`CLOCK_DRIFT_PPM_MAX`]. It ends with the term or a membership change, and a leadership transfer disables it for the
 //! rest of the term.
+//!
+//! With up to three voters, a follower's read needs neither a round nor a lease, because that follower and the leader
+//! are a quorum. The leader is in its term when it answers, and the follower drops an answer from a term before its own.
+//! So neither had voted in a later term when the read began, and no later leader existed then.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -123,7 +127,8 @@ impl Reads {
         }
     }
 
-    /// Steps a peer's message. A read-index request is answered directly if the lease is valid.
+    /// Steps a peer's message. A read-index request is answered directly if the lease is valid, or if the leader and its
+    /// sender are a quorum.
     ///
     /// # Errors
     /// It is malformed; nothing has changed.
@@ -131,6 +136,10 @@ impl Reads {
         let asks = message.get_msg_type() == MessageType::MsgReadIndex;
         if asks && self.has_lease(core, now) {
             sometimes!("another member's reads were answered under a lease");
+            return core.answer_read(message);
+        }
+        if asks && core.is_quorum_with(NodeId(message.from)) {
+            sometimes!("a follower's reads were answered because it is a quorum with the leader");
             return core.answer_read(message);
         }
         core.step(message)
