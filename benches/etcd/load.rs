@@ -137,9 +137,12 @@ pub async fn fill(cluster: &Cluster, keys: usize, value_bytes: usize, key: fn(us
     }
 }
 
-/// Runs a workload with `clients` concurrent clients for `seconds`.
-pub async fn run(cluster: &Cluster, kind: Kind, clients: usize, seconds: u64) -> Measured {
-    let channels: Vec<Channel> = (0..clients.min(CONNECTIONS)).map(|number| cluster.channel(number)).collect();
+/// Runs a workload with `clients` concurrent clients for `seconds`. If they `rotate`, each sends its puts and gets
+/// to all members in turn.
+pub async fn run(cluster: &Cluster, kind: Kind, clients: usize, seconds: u64, rotate: bool) -> Measured {
+    let members_each = if rotate { cluster.endpoints.len() } else { 1 };
+    let channels: Vec<Channel> =
+        (0..(clients * members_each).min(CONNECTIONS)).map(|number| cluster.channel(number)).collect();
     let tally = Rc::new(RefCell::new(Tally::default()));
     let local = LocalSet::new();
     let (took, spent, busiest) = local
@@ -154,12 +157,13 @@ pub async fn run(cluster: &Cluster, kind: Kind, clients: usize, seconds: u64) ->
             let workers = if kind == Kind::Watch { WRITERS } else { clients };
             for number in 0..workers {
                 let channel = channels[number % channels.len()].clone();
+                let in_turn = channels.iter().cycle().skip(number).take(members_each).cloned().collect();
                 let tally = tally.clone();
                 tasks.spawn_local(async move {
                     match kind {
                         Kind::KeepAlive => keep_alive(channel, until, &tally).await,
                         Kind::Watch => write_watched(channel, until, origin, &tally).await,
-                        _ => work(channel, kind, number, until, &tally).await,
+                        _ => work(in_turn, kind, number, until, &tally).await,
                     }
                 });
             }
@@ -185,8 +189,9 @@ impl Tally {
     }
 }
 
-async fn work(channel: Channel, kind: Kind, number: usize, until: Instant, tally: &RefCell<Tally>) {
-    let mut client = KvClient::new(channel);
+async fn work(channels: Vec<Channel>, kind: Kind, number: usize, until: Instant, tally: &RefCell<Tally>) {
+    let members = channels.len();
+    let mut clients: Vec<_> = channels.into_iter().map(KvClient::new).collect();
     let mut count = 0;
     loop {
         let began = Instant::now();
@@ -194,6 +199,7 @@ async fn work(channel: Channel, kind: Kind, number: usize, until: Instant, tally
             return;
         }
         count += 1;
+        let client = &mut clients[count % members];
         let key = key(number * 7_919 + count * 104_729);
         let puts = kind == Kind::Put || kind == Kind::Mixed && count.is_multiple_of(5);
         if puts {

@@ -45,6 +45,9 @@ struct Options {
     /// Watchers of the load `large`
     #[arg(long, default_value_t = 10_000)]
     watchers: usize,
+    /// Send each client's puts and gets to all members in turn, as etcd's Go client does
+    #[arg(long)]
+    rotate: bool,
     /// Enable lease reads on Cairn's leader
     #[arg(long)]
     lease_reads: bool,
@@ -92,7 +95,7 @@ async fn measure(options: &Options) {
             let mut turns: [Vec<Measured>; 2] = Default::default();
             for _ in 0..options.rounds {
                 for (cluster, turns) in clusters.iter().zip(&mut turns) {
-                    turns.push(load::run(cluster, kind, clients, options.seconds).await);
+                    turns.push(load::run(cluster, kind, clients, options.seconds, options.rotate).await);
                 }
             }
             report(kind, clients, turns.map(Measured::median));
