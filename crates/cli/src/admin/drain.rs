@@ -1,6 +1,6 @@
 //! `cairn worker drain`. The cluster runs a drain; this command starts it, and reports how far it is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_jobs::worker::WorkerName;
@@ -17,7 +17,8 @@ use cairn_sdk::client::Client;
 use cairn_sys::terminal::progress::Bar;
 use clap::Args;
 
-use crate::{Failure, job, output, task, vm};
+use super::worker::{title, titles};
+use crate::{Failure, Output, job, output, task, vm};
 
 /// Interval between polls of what is left on a worker.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -68,14 +69,15 @@ impl Drain {
         tasks.retain(|task| task.instance.is_none() && is_on(task, id));
         if !tasks.is_empty() && !self.wait_tasks {
             tell!(
-                "warning: worker {id} still runs {}; to wait for them: cairn worker drain {id} --wait-tasks",
+                "warning: worker {} still runs {}; to wait for them: cairn worker drain {id} --wait-tasks",
+                title(client, id.0).await,
                 named(&tasks)
             );
         }
         if self.wait_tasks || tasks.is_empty() {
             wait_for_tasks(client, id, tasks).await?;
             moved?;
-            let worker = super::worker::title(client, id.0).await;
+            let worker = title(client, id.0).await;
             tell!("nothing runs on worker {worker} any more");
         }
         Ok(())
@@ -97,7 +99,9 @@ async fn check_draining(client: &Client, id: NodeId, keeps: impl FnOnce() -> Str
     let is_draining = |worker: &Worker| worker.id == id.0 && worker.drain_wanted;
     match client.list_workers().await?.iter().any(is_draining) {
         true => Ok(()),
-        false => Err(Failure::Refused(format!("worker {id} was resumed, and keeps {}", keeps()))),
+        false => {
+            Err(Failure::Refused(format!("worker {} was resumed, and keeps {}", title(client, id.0).await, keeps())))
+        }
     }
 }
 
@@ -109,7 +113,7 @@ async fn wait_for_tasks(client: &Client, id: NodeId, mut tasks: Vec<Task>) -> Re
             continue;
         }
         if std::mem::replace(&mut told, tasks.len()) != tasks.len() {
-            tell!("worker {id} still runs {}", named(&tasks));
+            tell!("worker {} still runs {}", title(client, id.0).await, named(&tasks));
         }
         check_draining(client, id, || named(&tasks)).await?;
         client.pause(POLL_INTERVAL).await;
@@ -133,6 +137,7 @@ pub(super) fn departure(volume: &Volume) -> Option<String> {
 async fn wait_for_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
     // The drain goes on during an election, so the wait does, too.
     let client = &client.with_timeout(client.timeout().max(Duration::from_secs(30)));
+    let title = titles(client, Output::Table).await;
     let (mut told, mut unchanged, mut bar) = (BTreeMap::<String, String>::new(), Duration::ZERO, Bar::start());
     loop {
         let all = client.list_volumes().await?.volumes;
@@ -147,7 +152,7 @@ async fn wait_for_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
             let progress = order.progress.unwrap_or_default();
             let text = match departure(volume) {
                 _ if volume.home != id.0 && !told.contains_key(&volume.name) => continue,
-                _ if volume.home != id.0 => format!("is on worker {}", volume.home),
+                _ if volume.home != id.0 => format!("is on worker {}", title(volume.home)),
                 Some(text) => text,
                 None if progress.trouble.is_empty() => "is being moved".into(),
                 None => format!("is being moved; retrying after: {}", progress.trouble),
@@ -172,8 +177,9 @@ async fn wait_for_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
         if !has(State::Moving) && unchanged >= patience {
             let owners: Vec<_> = left.iter().map(|volume| volume.owner()).collect();
             return Err(Failure::Refused(format!(
-                "worker {id} is draining, and keeps the volumes of {}. They are moved when that becomes possible; to try a \
+                "worker {} is draining, and keeps the volumes of {}. They are moved when that becomes possible; to try a \
                  failed move again, repeat this command; to end the drain: cairn worker resume {id}",
+                title(id.0),
                 owners.join(", ")
             )));
         }
@@ -280,6 +286,7 @@ async fn wait_moved(client: &Client, id: NodeId) -> Result<(), Failure> {
     let (mut told, mut unchanged) = (Vec::new(), Duration::ZERO);
     // Other instances may be about to free the room that seems to be missing.
     let mut stuck_for = Duration::ZERO;
+    let worker = title(client, id.0).await;
     loop {
         let Remaining { names, stuck, last } = remaining(client, id).await?;
         if names.is_empty() {
@@ -291,11 +298,14 @@ async fn wait_moved(client: &Client, id: NodeId) -> Result<(), Failure> {
         unchanged = if names == told { unchanged + POLL_INTERVAL } else { Duration::ZERO };
         if stuck_for >= STUCK_AFTER || unchanged >= UPDATE_PATIENCE + KILL_GRACE_MAX {
             stuck.iter().for_each(|line| tell!("{line}"));
-            let text = format!("worker {id} is draining, and still runs {}; see: cairn job status", names.join(", "));
+            let text =
+                format!("worker {worker} is draining, and still runs {}; see: cairn job status", names.join(", "));
             return Err(Failure::Refused(text));
         }
         if names != told {
-            tell!("still on worker {id}: {}", names.join(", "));
+            // An instance and its retired predecessor have the same name.
+            let distinct = Vec::from_iter(BTreeSet::from_iter(names.iter().map(String::as_str)));
+            tell!("still on worker {worker}: {}", distinct.join(", "));
             told = names;
         }
         client.pause(POLL_INTERVAL).await;

@@ -122,6 +122,9 @@ pub(crate) async fn title(client: &Client, id: u64) -> String {
     titles(client, Output::Table).await(id)
 }
 
+/// What [`titles`] returns.
+pub(crate) type Titles<'a> = &'a dyn Fn(u64) -> String;
+
 /// Formats workers' ids for a column. Only a table for people has their names.
 pub(crate) async fn titles(client: &Client, output: Output) -> impl Fn(u64) -> String + use<> {
     let workers = if output == Output::Table { client.list_workers().await.unwrap_or_default() } else { Vec::new() };

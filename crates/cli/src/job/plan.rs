@@ -16,6 +16,7 @@ use prost_reflect::{DynamicMessage, SerializeOptions};
 use serde_json::{Value, json};
 
 use super::newest;
+use crate::admin::worker::{Titles, titles};
 use crate::task::{placement, why};
 use crate::{Connection, Failure, Output, output};
 
@@ -208,7 +209,7 @@ pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(
             }
             if output == Output::Table {
                 say!("{effect}");
-                print_tasks(&tasks);
+                print_tasks(&tasks, &titles(&client, output).await);
             }
             let steps =
                 tasks.iter().filter(|it| !it.why.is_empty()).map(|it| format!("{} would wait: {}", it.name, it.why));
@@ -221,14 +222,14 @@ pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(
 }
 
 /// Prints where the first tasks would go, each with its runners-up, and all victims.
-fn print_tasks(tasks: &[PlannedTask]) {
+fn print_tasks(tasks: &[PlannedTask], title: Titles<'_>) {
     const SHOWN: usize = 10;
     const RUNNERS_UP: usize = 2;
     let placed: Vec<_> = tasks.iter().filter_map(|task| Some((&task.name, task.choice.as_ref()?))).collect();
     let mut rows = Vec::new();
     for (name, choice) in placed.iter().take(SHOWN) {
         for (at, candidate) in choice.candidates.iter().take(1 + RUNNERS_UP).enumerate() {
-            let start = [if at == 0 { name } else { "  runner-up" }.to_owned(), candidate.worker.to_string()];
+            let start = [if at == 0 { name } else { "  runner-up" }.to_owned(), title(candidate.worker)];
             rows.push(start.into_iter().chain(why::scores(candidate)).collect::<Vec<_>>());
         }
     }
@@ -242,10 +243,14 @@ fn print_tasks(tasks: &[PlannedTask]) {
         match &choice.victims[..] {
             [] => say!(
                 "{name} would go to worker {}, when the tasks that are stopping there have ended",
-                choice.claimed_on
+                title(choice.claimed_on)
             ),
             victims => {
-                say!("{name} would go to worker {}, and preempt {}", choice.claimed_on, why::victims_text(victims))
+                say!(
+                    "{name} would go to worker {}, and preempt {}",
+                    title(choice.claimed_on),
+                    why::victims_text(victims)
+                )
             }
         }
     }

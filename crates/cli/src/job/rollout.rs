@@ -90,7 +90,10 @@ pub(super) async fn follow(
             }
             for task in reply.instances.iter().filter(|task| is_newest(task, &reply)) {
                 let text = match (health(task), current(task)) {
-                    ("silent", Some(attempt)) => format!("is on worker {}, which does not answer", attempt.worker),
+                    ("silent", Some(attempt)) => format!(
+                        "is on worker {}, which does not answer",
+                        crate::admin::worker::title(client, attempt.worker).await
+                    ),
                     ("unhealthy", _) if !trouble(task).is_empty() => format!("is not healthy yet: {}", trouble(task)),
                     _ => continue,
                 };

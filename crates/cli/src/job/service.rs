@@ -208,7 +208,7 @@ pub(crate) async fn tell_silent(client: &Client, name: &str) -> Result<(), Failu
             Duration::ZERO => format!("{} hours", SERVICE_LASTS.as_secs() / 3600),
             span => format!("{span:?}"),
         };
-        let (name, worker) = (task::name(&task), attempt.worker);
+        let (name, worker) = (task::name(&task), crate::admin::worker::title(client, attempt.worker).await);
         tell!(
             "{name} may keep running on the unreachable worker {worker} until it reconnects, for \
              {longest} at most"

@@ -40,7 +40,7 @@ impl Exec {
             let text = format!(
                 "{} is on worker {}, which is unreachable; see: cairn worker list",
                 name(&task),
-                attempt.worker
+                crate::admin::worker::title(client, attempt.worker).await
             );
             return Err(Failure::Refused(text));
         }

@@ -31,6 +31,7 @@ use serde_json::{Value, json};
 use self::follow::{show, show_from};
 use self::printer::{Printer, Selection};
 pub(crate) use self::spec::{Spec, variable};
+use crate::admin::worker::{Titles, titles};
 use crate::units::{bytes_text, span, time_text, whole};
 use crate::{Connection, Failure, Output, output};
 
@@ -233,10 +234,12 @@ impl TaskCommand {
                     }
                     false => {
                         let head = ["ID", "NAME", "PHASE", "WORKER", "SUBMITTED", "TOOK", "EXIT", "COMMAND"];
+                        let title = titles(&client, connection.output).await;
                         let row = |task: &Task| {
                             let mut row = task_row(task);
                             let exit = task.attempts.last().and_then(|attempt| attempt.exit.as_ref());
                             let status = exit.and_then(|exit| exit.code.or(exit.signal.map(|signal| 128 + signal)));
+                            row[3] = current(task).map_or("-".into(), |attempt| title(attempt.worker));
                             row[4] = time_text(task.submitted_at_ms);
                             row.splice(5..5, [took(task), status.map_or("-".into(), |status| status.to_string())]);
                             row
@@ -253,13 +256,16 @@ impl TaskCommand {
                         value["waiting_for"] = json!(waiting_for);
                         output::json(&value);
                     }
-                    false => print_task(connection.output, &task, &waiting_for),
+                    false => {
+                        let title = titles(&client, connection.output).await;
+                        print_task(connection.output, &task, &waiting_for, &title);
+                    }
                 }
             }
             Self::Why { task } => {
                 let reply = client.explain_task(by(task)).await?;
                 let Some(found) = &reply.found else { return Err(missing(&client, task).await) };
-                why::print(connection.output, found, &reply);
+                why::print(connection.output, found, &reply, &titles(&client, connection.output).await);
             }
             Self::Logs { task, selection, attempt: None }
                 if selection.follow || selection.previous || selection.since.is_some() =>
@@ -391,9 +397,9 @@ fn took(task: &Task) -> String {
 }
 
 /// Prints a task and its attempts; with `-o simple`, only the attempts.
-fn print_task(output: Output, task: &Task, waiting_for: &str) {
+fn print_task(output: Output, task: &Task, waiting_for: &str, title: Titles<'_>) {
     if output == Output::Table {
-        describe(task, waiting_for);
+        describe(task, waiting_for, title);
     }
     let row = |attempt: &Attempt| {
         let span =
@@ -401,7 +407,7 @@ fn print_task(output: Output, task: &Task, waiting_for: &str) {
         let end = attempt.exit.as_ref().map_or("under way".into(), exit_text);
         vec![
             attempt.token.to_string(),
-            attempt.worker.to_string(),
+            title(attempt.worker),
             span(attempt.assigned_ms, attempt.started_ms),
             span(attempt.started_ms, attempt.ended_ms),
             end,
@@ -413,7 +419,7 @@ fn print_task(output: Output, task: &Task, waiting_for: &str) {
     }
 }
 
-fn describe(task: &Task, waiting_for: &str) {
+fn describe(task: &Task, waiting_for: &str, title: Titles<'_>) {
     let spec = task.spec.clone().unwrap_or_default();
     say!("task {} ({})  {}", spec.name, task.id, phase_text(task));
     if !waiting_for.is_empty() {
@@ -439,7 +445,8 @@ fn describe(task: &Task, waiting_for: &str) {
     if let Some(attempt) = current(task).filter(|_| is_disconnected(task)) {
         // Cluster time stands still without a leader, so the end may be later.
         let due = task.submitted_at_ms + attempt.lost_from_ms.saturating_sub(task.submitted_ms);
-        say!("disconnected: unless worker {} returns, it is held until {} at least", attempt.worker, time_text(due));
+        let worker = title(attempt.worker);
+        say!("disconnected: unless worker {worker} returns, it is held until {} at least", time_text(due));
         say!("if that machine is off, root can end the wait: cairn worker declare-dead {}", attempt.worker);
     }
     // An instance is restarted without end.

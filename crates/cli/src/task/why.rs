@@ -6,6 +6,7 @@ use cairn_model::rules::task::current;
 use serde_json::{Value, json};
 
 use super::{name, phase_name, phase_text};
+use crate::admin::worker::Titles;
 use crate::{Output, output};
 
 /// The columns of [`scores`].
@@ -53,7 +54,8 @@ pub(crate) fn choice_json(choice: &Choice) -> Value {
 }
 
 /// Prints why a task waits, or how its worker compares with the others.
-pub(super) fn print(output: Output, task: &Task, GetTaskReply { waiting_for, workers, choice, .. }: &GetTaskReply) {
+pub(super) fn print(output: Output, task: &Task, reply: &GetTaskReply, title: Titles<'_>) {
+    let GetTaskReply { waiting_for, workers, choice, .. } = reply;
     let trouble = task.instance.as_ref().map(|instance| &*instance.trouble).filter(|trouble| !trouble.is_empty());
     let last = task.attempts.iter().rev().find_map(|attempt| attempt.exit.as_ref()).map(exit_text);
     if output == Output::Json {
@@ -79,10 +81,12 @@ pub(super) fn print(output: Output, task: &Task, GetTaskReply { waiting_for, wor
                 say!(
                     "task {} is on worker {}, which is unreachable; see: cairn worker list",
                     name(task),
-                    attempt.worker
+                    title(attempt.worker)
                 );
             }
-            (_, Some(attempt)) => say!("task {} is {} on worker {}", name(task), phase_text(task), attempt.worker),
+            (_, Some(attempt)) => {
+                say!("task {} is {} on worker {}", name(task), phase_text(task), title(attempt.worker))
+            }
             (_, None) => say!("task {} has ended: {}", name(task), phase_text(task)),
         }
         if task.preempted_by > 0 {
@@ -94,10 +98,10 @@ pub(super) fn print(output: Output, task: &Task, GetTaskReply { waiting_for, wor
         if let Some(trouble) = trouble {
             say!("its last check that failed: {trouble}");
         }
-        choice.iter().for_each(|choice| print_choice(task, choice));
+        choice.iter().for_each(|choice| print_choice(task, choice, title));
     }
     let text = |text: &str, none: &str| if text.is_empty() { none.to_owned() } else { text.to_owned() };
-    let row = |one: &WorkerAnswer| vec![one.worker.to_string(), text(&one.lacks, "can take it"), text(&one.help, "-")];
+    let row = |one: &WorkerAnswer| vec![title(one.worker), text(&one.lacks, "can take it"), text(&one.help, "-")];
     if !workers.is_empty() {
         if output == Output::Table && choice.as_ref().is_some_and(|choice| !choice.candidates.is_empty()) {
             say!("");
@@ -106,10 +110,10 @@ pub(super) fn print(output: Output, task: &Task, GetTaskReply { waiting_for, wor
     }
 }
 
-fn print_choice(task: &Task, choice: &Choice) {
+fn print_choice(task: &Task, choice: &Choice, title: Titles<'_>) {
     if !choice.victims.is_empty() {
         let verb = if task.claimed_on > 0 { "preempts" } else { "would preempt" };
-        say!("on worker {} it {verb} {}", choice.claimed_on, victims_text(&choice.victims));
+        say!("on worker {} it {verb} {}", title(choice.claimed_on), victims_text(&choice.victims));
     }
     if !choice.note.is_empty() {
         say!("{}", choice.note);
@@ -118,7 +122,7 @@ fn print_choice(task: &Task, choice: &Choice) {
     let row = |(at, candidate): (usize, &Candidate)| {
         let rank = if at == 0 { first } else { "runner-up" };
         let rank = if candidate.is_reserved { format!("{rank}, holds its room") } else { rank.into() };
-        [candidate.worker.to_string(), rank].into_iter().chain(scores(candidate)).collect::<Vec<_>>()
+        [title(candidate.worker), rank].into_iter().chain(scores(candidate)).collect::<Vec<_>>()
     };
     if !choice.candidates.is_empty() {
         let head: Vec<&str> = ["WORKER", "RANK NOW"].into_iter().chain(SCORES).collect();

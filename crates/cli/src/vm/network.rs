@@ -9,6 +9,7 @@ use cairn_model::rules::network::{FEATURE, domain};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
+use crate::admin::worker::{Titles, titles};
 use crate::{Connection, Failure, Output, output};
 
 /// The commands for private networks.
@@ -93,7 +94,7 @@ impl NetworkCommand {
             Self::Status { network } => {
                 let found = client.list_networks().await?.into_iter().find(|it| it.name() == network);
                 let missing = || Failure::Refused(format!("there is no network {network}; see: cairn network list"));
-                status(output, &found.ok_or_else(missing)?)?;
+                status(output, &found.ok_or_else(missing)?, &titles(&client, output).await)?;
             }
             Self::Delete { network } => {
                 client.delete_network(network).await?;
@@ -168,9 +169,9 @@ fn of_containers(network: &Network) -> impl Iterator<Item = Value> {
     }))
 }
 
-fn status(output: Output, network: &Network) -> Result<(), Failure> {
+fn status(output: Output, network: &Network, title: Titles<'_>) -> Result<(), Failure> {
     let mut document = summary(network)?;
-    let addresses: Vec<Value> = network.allocations.iter().map(allocation).chain(of_containers(network)).collect();
+    let mut addresses: Vec<Value> = network.allocations.iter().map(allocation).chain(of_containers(network)).collect();
     if output == Output::Json {
         document["addresses"] = addresses.into();
         output::json(&document);
@@ -186,6 +187,11 @@ fn status(output: Output, network: &Network) -> Result<(), Failure> {
             say!("domain: {}", domain(&name));
         }
         say!("VXLAN id: {}\n", network.id);
+    }
+    for address in &mut addresses {
+        if let Some(worker) = address["worker"].as_u64() {
+            address["worker"] = title(worker).into();
+        }
     }
     match network.is_for_containers() {
         true => table(output, &["ADDRESS", "NAME", "STATE", "WORKER", "ALIASES"], &addresses),

@@ -15,6 +15,7 @@ use cairn_sdk::client::Client;
 use serde_json::{Value, json};
 
 use super::orders;
+use crate::admin::worker::{Titles, titles};
 use crate::job::{newest, service};
 use crate::units::{bytes_text, time_text};
 use crate::{Connection, Failure, Output, output};
@@ -115,7 +116,7 @@ struct Shown {
     document: Value,
 }
 
-fn shown(output: Output, seen: &Seen, hosts: &BTreeMap<u64, String>) -> Shown {
+fn shown(output: Output, seen: &Seen, hosts: &BTreeMap<u64, String>, title: Titles<'_>) -> Shown {
     let guest = vm::of(&seen.spec).cloned().unwrap_or_default();
     let attempt = seen.task().and_then(current);
     let worker = attempt.map(|attempt| attempt.worker);
@@ -130,7 +131,7 @@ fn shown(output: Output, seen: &Seen, hosts: &BTreeMap<u64, String>) -> Shown {
     let row = vec![
         seen.spec.name.clone(),
         output::cell(output, seen.state()),
-        worker.map_or("-".into(), |worker| worker.to_string()),
+        worker.map_or("-".into(), title),
         addresses,
         guest.cpu.to_string(),
         bytes_text(guest.memory_bytes),
@@ -155,7 +156,8 @@ const HEAD: [&str; 7] = ["NAME", "STATE", "WORKER", "ADDRESS", "CPU", "MEMORY", 
 
 pub(super) async fn list(connection: &Connection, client: &Client, all: &[Seen]) -> Result<(), Failure> {
     let hosts = service::hosts(client).await?;
-    let all = all.iter().map(|seen| shown(connection.output, seen, &hosts));
+    let title = titles(client, connection.output).await;
+    let all = all.iter().map(|seen| shown(connection.output, seen, &hosts, &title));
     match connection.output {
         Output::Json => output::json(&all.map(|one| one.document).collect()),
         output => output::table(output, &HEAD, &all.map(|one| one.row).collect::<Vec<_>>()),
@@ -164,7 +166,8 @@ pub(super) async fn list(connection: &Connection, client: &Client, all: &[Seen])
 }
 
 pub(super) async fn status(connection: &Connection, client: &Client, seen: &Seen) -> Result<(), Failure> {
-    let Shown { row, mut document } = shown(connection.output, seen, &service::hosts(client).await?);
+    let title = titles(client, connection.output).await;
+    let Shown { row, mut document } = shown(connection.output, seen, &service::hosts(client).await?, &title);
     let guest = vm::of(&seen.spec).cloned().unwrap_or_default();
     let job = seen.reply.job.clone().unwrap_or_default();
     let mut why = String::new();
@@ -206,7 +209,7 @@ pub(super) async fn status(connection: &Connection, client: &Client, seen: &Seen
     output::table(connection.output, &HEAD, &[row]);
     if connection.output == Output::Table {
         let made = files.iter().filter(|(_, name)| !name.is_empty()).map(|(what, name)| format!("{what} {name}"));
-        let home = if job.home > 0 { format!("; its disk is on worker {}", job.home) } else { String::new() };
+        let home = if job.home > 0 { format!("; its disk is on worker {}", title(job.home)) } else { String::new() };
         let of_worker =
             [("rootfs", guest.uses_worker_rootfs()), ("kernel", guest.is_firecracker() && guest.kernel.is_none())];
         let made = made.chain(of_worker.iter().filter(|it| it.1).map(|(what, _)| format!("its worker's {what}")));

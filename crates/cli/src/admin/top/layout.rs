@@ -3,6 +3,7 @@
 use cairn_model::ids::ClusterId;
 use cairn_model::proto::v1::{Member, Traffic, Worker};
 use cairn_model::rules::member::is_server;
+use cairn_model::rules::scheduling::title;
 
 use super::Sort;
 use super::frame::{Frame, Used};
@@ -94,7 +95,7 @@ fn worker_row(frame: &Frame, worker: &Worker) -> Vec<String> {
     let (has, reserved) = (worker.capacity.unwrap_or_default(), worker.used.unwrap_or_default());
     let [cpu, memory] = used_cells(frame.used_by(worker.id));
     vec![
-        worker.id.to_string(),
+        title(worker),
         status_name(worker.status()).into(),
         format!("{}m of {}m", reserved.cpu_milli, has.cpu_milli),
         cpu,

@@ -232,11 +232,12 @@ async fn decide(
 ) -> Result<(), Failure> {
     let name = find(client, all, name).map_or(name, |volume| &volume.name);
     let copy = rows(all).into_iter().find(|row| row.name == name && row.worker == worker.0).and_then(|row| row.copy);
-    let missing = || Failure::Refused(format!("worker {worker} has no volume {name}; see: cairn volume list"));
+    let title = super::worker::title(client, worker.0).await;
+    let missing = || Failure::Refused(format!("worker {title} has no volume {name}; see: cairn volume list"));
     client.decide_copy(DecideCopy { worker: worker.0, copy: Some(copy.ok_or_else(missing)?.clone()), adopts }).await?;
     let words = match adopts {
-        true => format!("the copy of {name} on worker {worker} is the current one"),
-        false => format!("worker {worker} will delete its copy of {name}"),
+        true => format!("the copy of {name} on worker {title} is the current one"),
+        false => format!("worker {title} will delete its copy of {name}"),
     };
     let document = json!({ "name": name, "worker": worker.0, "adopted": adopts });
     output::told(connection.output, &document, &[name, &worker.to_string()], format_args!("{words}"));
