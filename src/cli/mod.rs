@@ -14,6 +14,8 @@
 //!
 //! The commands that need a node or its files are here; `cairn-cli` has the others.
 
+#[cfg(test)]
+mod help_tests;
 mod node;
 mod snapshot;
 
@@ -143,11 +145,7 @@ pub fn main() -> i32 {
     }
     let Parsed { cli, needs } = match parse_arguments() {
         Ok(parsed) => parsed,
-        Err(error) => {
-            // clap also returns help and version as errors, and picks the right stream for each.
-            let _ = error.print();
-            return error.exit_code();
-        }
+        Err(error) => return cairn_cli::help::print(&error),
     };
     match &cli.command {
         Command::Beside { parent, command } => return child::become_program(*parent, command),
@@ -252,7 +250,7 @@ mod tests {
     /// The heading of a flattened struct holds for every option that is declared after it.
     #[test]
     fn only_connection_options_stand_under_their_heading() {
-        let heading = "Connection and output";
+        let heading = cairn_cli::help::CONNECTION;
         let mut alone = Connection::augment_args(clap::Command::new("connection"));
         alone.build();
         let connection = under(heading, &alone).remove(0).1;

@@ -17,7 +17,8 @@ pub enum ClientCommand {
     /// Run a command as a task, print its output and exit with its status
     #[command(after_help = "Examples:\n  \
         cairn run -- sh -c 'echo hello; sleep 1; echo bye'\n  \
-        cairn run --cpu 500m --memory 256Mi --timeout 5m --retries 2 -- ./job.sh\n\n\
+        cairn run --cpu 500m --memory 256Mi --timeout 5m --retries 2 -- ./job.sh\n  \
+        cairn run --artifact job.py --image python:3.13 -- python job.py\n\n\
         Exit status: that of the command, or 128 and the number of the signal that ended it. Others:\n  \
         2    invalid command line or file\n  124  the time limit was reached\n  \
         125  the command may have run: its worker or the cluster was lost\n  126  the command was not started\n  \
@@ -79,7 +80,7 @@ pub enum ClientCommand {
     /// Store connection options under a name
     #[command(
         subcommand,
-        after_help = "Examples:\n  cairn context set prod --endpoints n1:7400,n2:7400 --tls-ca ca.pem --token-file token\n  \
+        after_help = "Examples:\n  cairn context set prod --endpoints n1:7400,n2:7400 --user alice\n  \
         cairn context use prod\n  cairn --context staging job list"
     )]
     Context(crate::context::ContextCommand),

@@ -14,7 +14,7 @@ use crate::{Failure, Output};
 
 /// How to reach the cluster and how to print.
 #[derive(Args)]
-#[command(next_help_heading = "Connection and output")]
+#[command(next_help_heading = crate::help::CONNECTION)]
 pub struct Connection {
     /// Take the connection options from this context; see `cairn context`
     #[arg(long, global = true, env = "CAIRN_CONTEXT", value_name = "NAME")]

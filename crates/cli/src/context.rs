@@ -19,6 +19,7 @@ const CREDENTIALS: [&str; 3] = [TOKEN_VARIABLE, "CAIRN_TOKEN_FILE", "CAIRN_USER"
 #[derive(Subcommand)]
 pub enum ContextCommand {
     /// Create a context, or change the given options of one; '' removes an option
+    #[command(after_help = "Example:\n  cairn context set staging --endpoints n1:7400,n2:7400 --user alice")]
     Set {
         /// Name of the context
         #[arg(value_parser = check_name)]
@@ -27,17 +28,20 @@ pub enum ContextCommand {
         options: Options,
     },
     /// Make a context the default for commands without --endpoints or CAIRN_ENDPOINTS
+    #[command(after_help = "Example:\n  cairn context use staging")]
     Use {
         /// Name of the context, or '' for none
         name: String,
     },
     /// List the contexts
+    #[command(after_help = "Example:\n  cairn context list -o json")]
     List {
         /// Output format
         #[arg(short, long, default_value = "table")]
         output: Output,
     },
     /// Show one context
+    #[command(after_help = "Example:\n  cairn context status staging")]
     Status {
         /// Name of the context [default: the one in use]
         name: Option<String>,
@@ -46,6 +50,7 @@ pub enum ContextCommand {
         output: Output,
     },
     /// Delete a context
+    #[command(after_help = "Example:\n  cairn context delete staging")]
     Delete {
         /// Name of the context
         name: String,

@@ -12,6 +12,8 @@ use crate::{Failure, output};
 #[derive(Subcommand)]
 pub enum Generate {
     /// Print the completions for a shell
+    #[command(after_help = "Example:\n  \
+        cairn generate completions bash > ~/.local/share/bash-completion/completions/cairn")]
     Completions {
         /// The shell
         shell: clap_complete::Shell,
@@ -19,6 +21,7 @@ pub enum Generate {
     /// Print the JSON Schema of job files, for editors
     Schema,
     /// Write a manual page for each command
+    #[command(after_help = "Example:\n  cairn generate man ~/.local/share/man/man1")]
     Man {
         /// Directory for the pages
         dir: PathBuf,

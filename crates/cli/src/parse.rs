@@ -10,7 +10,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args as _, Command, CommandFactory, FromArgMatches};
 
-use crate::{Connection, context};
+use crate::{Connection, context, help};
 
 /// The id of `--namespace`.
 const NAMESPACE: &str = "namespace";
@@ -48,8 +48,12 @@ pub fn parse<T: CommandFactory + FromArgMatches>(
     let mut words: Vec<OsString> = words.into_iter().map(Into::into).collect();
     move_command_first(&mut words);
     let called = called_command(&words);
-    let command = || crate::help::grouped(negatives_are_values(build_called(T::command(), &called)));
-    let mut matches = command().try_get_matches_from(&words)?;
+    let command = || negatives_are_values(build_called(T::command(), &called));
+    let mut matches = match command().try_get_matches_from(&words) {
+        // Only a call that prints help pays for its layout.
+        Err(error) if help::is_help(&error) => help::arrange(command(), &words).try_get_matches_from(&words)?,
+        matches => matches?,
+    };
     if let Some((name, given)) = matches.subcommand() {
         let mut options = context::options_for(given)
             .map_err(|fault| clap::Error::raw(ErrorKind::InvalidValue, format!("{fault}\n")))?;

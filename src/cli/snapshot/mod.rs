@@ -57,8 +57,10 @@ pub enum Snapshot {
         encryption: Encryption,
     },
     /// Download the servers' newest scheduled backup from a restic repository, decrypt it and verify it
-    #[command(after_help = "Example:\n  cairn snapshot download last.backup --from s3:https://s3.example.org/backups \
-        --env-file secrets/restic.env --identity secrets/backup.key")]
+    #[command(
+        after_help = "Example:\n  cairn snapshot download last.backup --from s3:https://s3.example.org/backups \\\n      \
+        --env-file secrets/restic.env --identity secrets/backup.key"
+    )]
     Download(restic::Download),
     /// Verify a backup or a snapshot of etcd, and print its revision and size
     #[command(after_help = "Example:\n  cairn snapshot status monday.backup -o json")]

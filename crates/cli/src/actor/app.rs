@@ -17,20 +17,26 @@ const JOB: &str = "(job)";
 #[derive(Subcommand)]
 pub enum AppCommand {
     /// Run a wasi:http component as a service, or upgrade it; an upgrade keeps the options that are not given
+    #[command(after_help = "Example:\n  cairn app deploy hello hello.wasm --count 2")]
     Deploy(wasm::Deploy),
     /// List the applications of all actor nodes, and the WebAssembly services
+    #[command(after_help = "Example:\n  cairn app list --node node1")]
     List {
         /// Only on this actor node
         #[arg(long)]
         node: Option<String>,
     },
     /// Show an application on each node, with its dependencies and checks
+    #[command(after_help = "Example:\n  cairn app status shop")]
     Status(Selected),
     /// Start an application after its dependencies, on one node after another
+    #[command(after_help = "Example:\n  cairn app start shop")]
     Start(Selected),
     /// Stop an application after those that depend on it, on one node after another, until it or its node is started
+    #[command(after_help = "Example:\n  cairn app stop shop --node node1")]
     Stop(Selected),
     /// Stop and delete a WebAssembly service
+    #[command(after_help = "Example:\n  cairn app delete hello")]
     Delete {
         /// Name of the application
         application: String,

@@ -20,42 +20,54 @@ use crate::{Connection, Failure, Output, output};
 #[derive(Subcommand)]
 pub enum ActorCommand {
     /// List the actors of one node, or of all
+    #[command(after_help = "Example:\n  cairn actor list node1")]
     List {
         /// Name of an actor node
         node: Option<String>,
     },
     /// Show one actor, without activating it
+    #[command(after_help = "Example:\n  cairn actor status counter@node1")]
     Status {
         /// NAME@NODE, NAME@global, or KIND/ID for a virtual actor
         #[arg(value_parser = parse_address)]
         address: String,
     },
     /// Show a node's actors under their supervisors
+    #[command(after_help = "Example:\n  cairn actor tree node1")]
     Tree {
         /// Name of an actor node
         node: String,
     },
     /// Send a message and print the reply; --command-timeout limits the wait
+    #[command(after_help = "Example:\n  cairn actor ask counter@node1 5")]
     Ask(Message),
     /// Send a message, and wait until it is in the mailbox; for a virtual actor, until a handler has it
+    #[command(after_help = "Example:\n  cairn actor tell room/lobby '{\"Say\":\"hello\"}'")]
     Tell(Message),
     /// End an actor whose handler is stuck; its supervisor restarts it, and a virtual actor's next message activates it
+    #[command(after_help = "Example:\n  cairn actor kill counter@node1")]
     Kill {
         /// NAME@NODE, NAME@global, or KIND/ID for a virtual actor
         #[arg(value_parser = parse_address)]
         address: String,
     },
     /// Link two actors: if one fails, the other is killed, unless it traps exits
+    #[command(after_help = "Example:\n  cairn actor link counter@node1 audit@node2")]
     Link(Pair),
     /// Remove the link between two actors
+    #[command(after_help = "Example:\n  cairn actor unlink counter@node1 audit@node2")]
     Unlink(Pair),
     /// Notify the first actor when the other exits
+    #[command(after_help = "Example:\n  cairn actor monitor counter@node1 audit@node2")]
     Monitor(Pair),
     /// Add an actor to a group
+    #[command(after_help = "Example:\n  cairn actor join counter@node1 counters")]
     Join(Member),
     /// Remove an actor from a group
+    #[command(after_help = "Example:\n  cairn actor leave counter@node1 counters")]
     Leave(Member),
     /// List the actor nodes with their statistics; for one node, also its tracked operations
+    #[command(after_help = "Example:\n  cairn actor nodes")]
     Nodes {
         /// Name of an actor node
         node: Option<String>,

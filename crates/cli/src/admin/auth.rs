@@ -84,8 +84,10 @@ pub enum User {
     List,
     /// List the roles of a user
     #[command(name = "status", visible_alias = "get")]
+    #[command(after_help = "Example:\n  cairn auth user status alice")]
     Get(Named),
     /// Delete a user
+    #[command(after_help = "Example:\n  cairn auth user delete alice")]
     Delete(Named),
     /// Change a user's password and log out its clients
     ///
@@ -96,6 +98,7 @@ pub enum User {
     #[command(after_help = "Example:\n  cairn auth user grant alice web")]
     Grant(Given),
     /// Revoke a role from a user
+    #[command(after_help = "Example:\n  cairn auth user revoke alice web")]
     Revoke(Given),
 }
 
@@ -109,8 +112,10 @@ pub enum Role {
     List,
     /// List the permissions of a role
     #[command(name = "status", visible_alias = "get")]
+    #[command(after_help = "Example:\n  cairn auth role status web")]
     Get(Named),
     /// Delete a role and revoke it from all users
+    #[command(after_help = "Example:\n  cairn auth role delete web")]
     Delete(Named),
     /// Grant a role access to a key, a prefix or a range
     ///

@@ -17,6 +17,7 @@ use crate::{Connection, Failure, Output, output};
 #[derive(Subcommand)]
 pub enum Cluster {
     /// Show what is wrong, the leader, and each member's role, health, log position and version
+    #[command(after_help = "Examples:\n  cairn cluster status\n  cairn cluster status --check")]
     Status {
         /// Print only the problems, and exit with 1 if there is one
         #[arg(long)]
@@ -25,6 +26,7 @@ pub enum Cluster {
     /// Reserve a member id for a node that will join from an address
     ///
     /// This is optional, as `etcdctl member add` is here: a node can join without it.
+    #[command(after_help = "Example:\n  cairn cluster add s4:7400")]
     Add {
         /// Address at which the node will be reached
         address: Address,
@@ -35,6 +37,7 @@ pub enum Cluster {
     /// Make a standby member a voter once it has caught up
     ///
     /// Learners that joined without --standby are promoted automatically.
+    #[command(after_help = "Example:\n  cairn cluster promote 4")]
     Promote {
         /// Id, name or host of the member, as `status` shows it
         id: WorkerName,
@@ -42,11 +45,13 @@ pub enum Cluster {
     /// Remove a member or a worker permanently; its node exits
     ///
     /// Volumes on it are not deleted, but their VMs cannot start. Move them first: cairn worker drain ID --move-volumes
+    #[command(after_help = "Example:\n  cairn cluster remove 3")]
     Remove {
         /// Id, name or host of the member or worker, as `status` shows it
         id: WorkerName,
     },
     /// Transfer leadership to another voter
+    #[command(after_help = "Example:\n  cairn cluster transfer-leader 2")]
     TransferLeader {
         /// Id, name or host of the new leader [default: the voter with the most up-to-date log]
         id: Option<WorkerName>,
@@ -54,6 +59,7 @@ pub enum Cluster {
     /// Rewrite the members' database files, one member at a time, to return free space
     ///
     /// Members keep serving meanwhile. Each needs disk space for a second copy of its file. The leader comes last.
+    #[command(after_help = "Examples:\n  cairn cluster defragment\n  cairn cluster defragment 2")]
     Defragment {
         /// Ids, names or hosts of the members, as `status` shows them [default: all]
         ids: Vec<WorkerName>,

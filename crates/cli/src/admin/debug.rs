@@ -21,6 +21,7 @@ pub enum Debug {
     ///
     /// It has no keys, values, tokens or passwords. Events quote the last line that a failed program wrote, with its
     /// secrets masked unless it has encoded them: read the events before you share the archive.
+    #[command(after_help = "Example:\n  cairn debug bundle report.tar.gz")]
     Bundle {
         /// File to write
         #[arg(default_value = "cairn-debug.tar.gz")]

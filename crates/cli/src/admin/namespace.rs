@@ -17,18 +17,22 @@ use crate::{Connection, Failure, Output, output, units};
 #[derive(Subcommand)]
 pub enum NamespaceCommand {
     /// Create a namespace
+    #[command(after_help = "Example:\n  cairn namespace create shop --cpu 8 --memory 16Gi --instances 40")]
     Create(Settings),
     /// Change a namespace's quota, drivers, users or highest priority; what is deployed already stays
+    #[command(after_help = "Example:\n  cairn namespace update shop --memory 32Gi")]
     Update(Settings),
     /// List the namespaces that you may view, with their usage, quotas and permissions
     List,
     /// Show a namespace's usage, quotas and permissions
+    #[command(after_help = "Example:\n  cairn namespace status shop")]
     Status {
         /// Name of the namespace
         #[arg(value_parser = units::namespace)]
         name: String,
     },
     /// Delete a namespace that has no jobs, tasks or volumes, and all permissions in it
+    #[command(after_help = "Example:\n  cairn namespace delete shop")]
     Delete {
         /// Name of the namespace
         #[arg(value_parser = units::namespace)]
@@ -40,6 +44,7 @@ pub enum NamespaceCommand {
     )]
     Grant(Grant),
     /// Take permissions in a namespace from a role
+    #[command(after_help = "Example:\n  cairn namespace revoke shop developers exec")]
     Revoke(Grant),
 }
 

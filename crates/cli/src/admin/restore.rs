@@ -18,6 +18,7 @@ pub enum RestoreCommand {
     /// Show what happened after the backup, as far as the returned workers know, and what may repeat
     Status,
     /// End the hold: the workers stop their old instances, and the cluster starts its jobs
+    #[command(after_help = "Example:\n  cairn restore release")]
     Release {
         /// Release although `status` lists something that needs a decision, such as a worker that is gone
         #[arg(long)]
@@ -26,6 +27,7 @@ pub enum RestoreCommand {
     /// Let a waiting instance or VM start on the volume that the cluster has for it
     ///
     /// That may be an empty volume beside an orphaned one, or data that a newer release has used.
+    #[command(after_help = "Example:\n  cairn restore accept db/0")]
     Accept {
         /// Name of the instance such as db/0, or of the VM
         name: String,

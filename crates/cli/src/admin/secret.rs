@@ -29,6 +29,7 @@ pub enum SecretCommand {
     ///
     /// If standard input is one line of text, its line end is left out. A variable gets the new value when its task next
     /// starts, and a template at once.
+    #[command(after_help = "Examples:\n  cairn secret set db\n  cairn secret set site.key --file site.key")]
     Set {
         /// Name of the secret: letters and digits, and after the first also dots, hyphens and underscores
         name: String,
@@ -42,6 +43,7 @@ pub enum SecretCommand {
     /// List the secrets, without their values
     List,
     /// Delete a secret that no job uses
+    #[command(after_help = "Example:\n  cairn secret delete db")]
     Delete {
         /// Name of the secret
         name: String,

@@ -23,6 +23,9 @@ pub enum TokenCommand {
     /// A worker that is started with a join token in its --token-file exchanges it for a credential of its own, which does
     /// not expire. A role's token works in --token-file, in CAIRN_TOKEN, and as a bearer token.
     #[command(group(ArgGroup::new("kind").required(true)))]
+    #[command(after_help = "Examples:\n  \
+        cairn token create --worker --certificate\n  \
+        cairn token create --role shop --name pipeline --ttl 90d")]
     Create {
         /// Create a join token, with which any number of workers can join until it expires
         #[arg(long, group = "kind")]
@@ -43,6 +46,7 @@ pub enum TokenCommand {
     /// List the valid tokens, and what each worker-only node authenticates with
     List,
     /// Show a token, without its text
+    #[command(after_help = "Example:\n  cairn token status 3")]
     Status {
         /// Id of the token
         #[arg(value_parser = whole::<u64>("token id", 1..=u64::MAX))]
@@ -53,6 +57,7 @@ pub enum TokenCommand {
     /// Revoking a join token does not affect the workers that have joined with it.
     #[command(group(ArgGroup::new("what").required(true)))]
     #[command(name = "delete", visible_alias = "revoke")]
+    #[command(after_help = "Examples:\n  cairn token delete 3\n  cairn token delete --worker w2")]
     Revoke {
         /// Id of the token, as `list` shows it
         #[arg(group = "what", value_parser = whole::<u64>("token id", 1..=u64::MAX))]

@@ -25,16 +25,23 @@ pub enum WorkerCommand {
     /// List workers with their capacity and reservations
     List,
     /// Show a worker and its tasks
+    #[command(after_help = "Example:\n  cairn worker status w2")]
     Status {
         /// Name or id of the worker
         worker: WorkerName,
     },
-    /// Stop assigning tasks to a worker; its running tasks continue, and its services are moved
+    /// Stop assigning tasks to a worker, move its services away, and power its VMs off
+    ///
+    /// Its running tasks continue, and so do instances with volumes. With --move-volumes, those and the VMs move to other workers.
     ///
     /// The cluster goes on with a drain, also on a worker that is offline or restarts, until the worker is resumed.
     /// Ctrl-C only stops waiting.
+    #[command(after_help = "Examples:\n  \
+        cairn worker drain w2 --wait\n  \
+        cairn worker drain w2 --move-volumes --wait-tasks")]
     Drain(Drain),
     /// Assign tasks to a drained worker again, and cancel the moves of its drain
+    #[command(after_help = "Example:\n  cairn worker resume w2")]
     Resume {
         /// Name or id of the worker, as `list` shows it
         worker: WorkerName,
@@ -42,6 +49,7 @@ pub enum WorkerCommand {
     /// Declare that an offline worker's machine is off, so that its tasks with `disconnect` can start elsewhere
     ///
     /// If the machine is only cut off from the cluster, those tasks run twice at the same time. Turn it off first.
+    #[command(after_help = "Examples:\n  cairn worker declare-dead w2\n  cairn worker declare-dead w2 --yes")]
     DeclareDead {
         /// Name or id of the worker; the id, if it was removed
         worker: WorkerName,
@@ -61,10 +69,12 @@ pub enum WorkerCommand {
         read_only: bool,
     },
     /// Undo allow-path
+    #[command(after_help = "Example:\n  cairn worker revoke-path nas /srv/media --for shop")]
     RevokePath(PathOfWorker),
     /// Print the certificate of the CA that issues workers' certificates, for scrapers of their metrics
     Ca,
     /// Remove a worker permanently; its node exits, and its volumes are not deleted
+    #[command(after_help = "Example:\n  cairn worker delete w2")]
     Delete {
         /// Name or id of the worker
         worker: WorkerName,

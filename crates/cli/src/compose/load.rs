@@ -16,22 +16,25 @@ use super::variables::Variables;
 const NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 const PROJECT_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
+/// The heading of the options that all verbs share.
+const PROJECT: &str = "Project";
+
 /// Where a project is described.
 #[derive(Args, Clone, Default)]
 pub(crate) struct Source {
     #[command(flatten)]
     pub(super) files: Files,
     /// Name of the project, with which its jobs' names begin [default: the file's name key, or its directory]
-    #[arg(short, long, global = true, value_name = "NAME")]
+    #[arg(short, long, global = true, help_heading = PROJECT, value_name = "NAME")]
     pub(super) project_name: Option<String>,
     /// File with variables for interpolation; repeatable [default: .env beside the Compose file]
-    #[arg(long = "env-file", global = true, value_name = "FILE")]
+    #[arg(long = "env-file", global = true, help_heading = PROJECT, value_name = "FILE")]
     pub(super) env_files: Vec<PathBuf>,
     /// Include the services of this profile; repeatable
-    #[arg(long = "profile", global = true, value_name = "NAME")]
+    #[arg(long = "profile", global = true, help_heading = PROJECT, value_name = "NAME")]
     pub(super) profiles: Vec<String>,
     /// Directory at which relative paths start [default: that of the first Compose file]
-    #[arg(long, global = true, value_name = "DIR")]
+    #[arg(long, global = true, help_heading = PROJECT, value_name = "DIR")]
     pub(super) project_directory: Option<PathBuf>,
 }
 

@@ -59,8 +59,13 @@ pub(crate) enum ComposeCommand {
     ///
     /// A changed service gets a rolling update. If that fails, it is rolled back or halts, the services that depend on it
     /// stay as they are, and the exit status is 1. Ctrl-C leaves the jobs as far as they have come.
+    #[command(after_help = "Examples:\n  \
+        cairn compose up --defaults docker\n  \
+        cairn compose up web --pull always\n  \
+        cairn compose up --remove-orphans")]
     Up(up::Up),
     /// Remove the project's jobs and secrets, and keep its volumes; with -p, it needs no file
+    #[command(after_help = "Examples:\n  cairn compose down\n  cairn compose down --volumes")]
     Down {
         #[command(flatten)]
         files: Files,
@@ -77,20 +82,28 @@ pub(crate) enum ComposeCommand {
         timeout: Timeout,
     },
     /// List the instances of services
+    #[command(after_help = "Example:\n  cairn compose ps --all")]
     Ps(show::Ps),
     /// Print the output of services
+    #[command(after_help = "Example:\n  cairn compose logs -f --tail 20 web")]
     Logs(show::Logs),
     /// Run a command in a service's container, and exit with its status
+    #[command(after_help = "Example:\n  cairn compose exec db psql -U postgres")]
     Exec(one_off::Exec),
     /// Run a command in a new container with a service's image, variables and volumes, and exit with its status
+    #[command(after_help = "Example:\n  cairn compose run web ./manage.py migrate")]
     Run(one_off::Run),
     /// Replace the instances of services, without reading changes to the file
+    #[command(after_help = "Example:\n  cairn compose restart web")]
     Restart(Chosen),
     /// Stop services, each before those that it depends on
+    #[command(after_help = "Example:\n  cairn compose stop web")]
     Stop(Chosen),
     /// Start stopped services, and wait until they are healthy
+    #[command(after_help = "Example:\n  cairn compose start web")]
     Start(Chosen),
     /// Fetch what the services' tags mean today; the next up runs that
+    #[command(after_help = "Example:\n  cairn compose pull web")]
     Pull(control::Pull),
     /// Copy Docker's volumes, or other directories of this machine, into the project's volumes
     ///
@@ -98,8 +111,10 @@ pub(crate) enum ComposeCommand {
     #[command(after_help = "Examples:\n  sudo cairn compose import\n  cairn compose import db_data=/mnt/old/postgres")]
     Import(import::Import),
     /// Check the files, and print them as one, with their variables filled in; needs no cluster
+    #[command(after_help = "Example:\n  cairn compose config --services")]
     Config(show::Config),
     /// Write a job file for each service, and print the commands that run them; needs no cluster
+    #[command(after_help = "Example:\n  cairn compose convert --defaults docker --dir jobs")]
     Convert {
         #[command(flatten)]
         files: Files,

@@ -22,12 +22,14 @@ const HEAD: [&str; 7] = ["ID", "BEGAN", "AUTHOR", "OF", "NOTE", "STATE", "RESULT
 #[derive(Subcommand)]
 pub enum DeployCommand {
     /// List the newest deploys
+    #[command(after_help = "Example:\n  cairn deploy list --limit 5")]
     List {
         /// Number of deploys to show
         #[arg(long, default_value_t = 20, value_parser = whole::<u32>("number of deploys", 1..=DEPLOYS_KEPT))]
         limit: u32,
     },
     /// Show a deploy
+    #[command(after_help = "Example:\n  cairn deploy status shop:12 --wait")]
     Status {
         /// Its id, such as 12 or shop:12
         id: String,

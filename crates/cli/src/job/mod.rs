@@ -55,6 +55,9 @@ pub enum JobCommand {
     /// A job with a schedule first runs at its next scheduled time. A job without one runs each time you give this
     /// command. For a service, the command waits until all instances are healthy; the exit status is 1 if the service
     /// rolled back to its last good version, or has made no progress within its deadline. Ctrl-C stops waiting and leaves the job running.
+    #[command(after_help = "Examples:\n  \
+        cairn job run web.toml\n  \
+        cairn job run web.toml --var tag=1.4 --note 'fix the login'")]
     Run {
         #[command(flatten)]
         file: JobFile,
@@ -65,6 +68,7 @@ pub enum JobCommand {
         note: deploys::Note,
     },
     /// Check job files, and the local files that they name; needs no cluster, and downloads nothing
+    #[command(after_help = "Example:\n  cairn job validate jobs/*.toml")]
     Validate {
         /// Job files, or folders of them
         #[arg(required = true)]
@@ -73,6 +77,7 @@ pub enum JobCommand {
         vars: Vars,
     },
     /// Print a job as a file that `run` takes
+    #[command(after_help = "Examples:\n  cairn job export web > web.toml\n  cairn job export web --version 3")]
     Export {
         /// Name of the job
         job: String,
@@ -81,6 +86,7 @@ pub enum JobCommand {
         version: Option<u64>,
     },
     /// Show what `run` would change, where its tasks would go, and which could not be placed
+    #[command(after_help = "Example:\n  cairn job plan web.toml --var tag=1.4")]
     Plan {
         #[command(flatten)]
         file: JobFile,
@@ -88,16 +94,22 @@ pub enum JobCommand {
     /// List jobs, with their newest run or their instances
     List,
     /// Show a job's specification, its next scheduled times and latest runs, or its instances
+    #[command(after_help = "Example:\n  cairn job status web")]
     Status {
         /// Name of the job
         job: String,
     },
     /// List a job's retained runs, the newest last, or a service's versions
+    #[command(after_help = "Example:\n  cairn job history web")]
     History {
         /// Name of the job
         job: String,
     },
     /// Print the output of a run, or of all instances of a service
+    #[command(after_help = "Examples:\n  \
+        cairn job logs -f web\n  \
+        cairn job logs web --since 1h --timestamps\n  \
+        cairn job logs etl --run 7 --step load")]
     Logs {
         /// Name of the job
         job: String,
@@ -111,6 +123,7 @@ pub enum JobCommand {
         selection: Selection,
     },
     /// Change the number of instances of a service
+    #[command(after_help = "Example:\n  cairn job scale web 5")]
     Scale {
         /// Name of the job
         job: String,
@@ -123,6 +136,7 @@ pub enum JobCommand {
     /// A service keeps its present count. The revert has no canaries, does not run update.before, and is never rolled
     /// back: if the release fails, the remaining instances stay, and the exit status is 1. A second revert goes one
     /// release further back. Any other job gets its previous version.
+    #[command(after_help = "Examples:\n  cairn job revert web\n  cairn job revert web --version 4")]
     Revert {
         /// Name of the job
         job: String,
@@ -134,6 +148,7 @@ pub enum JobCommand {
         migrate: bool,
     },
     /// Replace all instances of a service, as an update does
+    #[command(after_help = "Example:\n  cairn job restart web")]
     Restart {
         /// Name of the job
         job: String,
@@ -142,36 +157,43 @@ pub enum JobCommand {
     ///
     /// It restores the spread over zones and workers, and preferences and affinities, after workers have returned or
     /// were added.
+    #[command(after_help = "Example:\n  cairn job rebalance web")]
     Rebalance {
         /// Name of the job
         job: String,
     },
     /// Start a stopped job again
+    #[command(after_help = "Example:\n  cairn job start web")]
     Start {
         /// Name of the job
         job: String,
     },
     /// Run a job now, whatever its schedule, and wait for the result
+    #[command(after_help = "Example:\n  cairn job trigger backup")]
     Trigger {
         /// Name of the job
         job: String,
     },
     /// Pause a job's schedule or a service's update; running tasks continue
+    #[command(after_help = "Example:\n  cairn job pause backup")]
     Pause {
         /// Name of the job
         job: String,
     },
     /// Resume a paused job
+    #[command(after_help = "Example:\n  cairn job resume backup")]
     Resume {
         /// Name of the job
         job: String,
     },
     /// Continue an update beyond its canaries
+    #[command(after_help = "Example:\n  cairn job promote web")]
     Promote {
         /// Name of the job
         job: String,
     },
     /// Stop a job and its tasks; it stays stopped until it is run or started again
+    #[command(after_help = "Example:\n  cairn job stop web")]
     Stop {
         /// Name of the job
         job: String,
@@ -180,6 +202,7 @@ pub enum JobCommand {
         remove: bool,
     },
     /// Stop a job, and delete it with its runs; a service's volumes are kept, and a VM's disk is deleted
+    #[command(after_help = "Example:\n  cairn job delete web")]
     Delete {
         /// Name of the job
         job: String,

@@ -32,12 +32,15 @@ pub enum RouteCommand {
     /// List the domains that are granted to namespaces
     Grants,
     /// Let a namespace route a domain and all names below it; other namespaces then cannot
+    #[command(after_help = "Example:\n  cairn route grant example.org shop")]
     Grant(Grant),
     /// Take a domain from a namespace; its present routes stay
+    #[command(after_help = "Example:\n  cairn route revoke example.org shop")]
     Revoke(Grant),
     /// Try to get a host's certificate now, and wait for the result
     ///
     /// A host gets at most four attempts in 65 minutes, and none while its CA has asked for a pause.
+    #[command(after_help = "Example:\n  cairn route retry shop.example.org")]
     Retry {
         /// Host name of a route
         host: String,

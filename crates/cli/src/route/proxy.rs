@@ -28,6 +28,9 @@ pub enum ProxyCommand {
     ///
     /// It runs the program `traefik` if all workers have it, and otherwise the image traefik:v3.7. On a cluster that listens
     /// only on loopback, as that of `cairn dev`, it serves 127.0.0.1:8080 and 8443 until it gets --email, an address or a port.
+    #[command(after_help = "Examples:\n  \
+        cairn proxy enable --email ops@example.org\n  \
+        cairn proxy enable --constraint edge=yes")]
     Enable(Box<Options>),
     /// Stop the proxy, and with it all sites; routes, certificates and its options stay
     Disable,

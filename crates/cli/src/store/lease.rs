@@ -18,7 +18,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub enum Lease {
     /// Grant a lease and print its id; `cairn kv put --lease` attaches keys to it
     #[command(after_help = "Examples:\n  cairn lease grant 60\n  cairn lease grant 2h --id 4a1c\n  \
-        cairn kv put leader n1 --lease $(cairn lease grant 60 -o simple)")]
+        lease=$(cairn lease grant 60 -o simple)")]
     Grant {
         /// Time to live: seconds, or a duration such as 90s, 5m or 2h; at least 2 seconds, and less is raised to that
         #[arg(value_parser = ttl(Duration::from_secs(1)))]

@@ -13,6 +13,7 @@ use crate::{Connection, Failure, Output, output};
 #[derive(Subcommand)]
 pub enum TupleCommand {
     /// Add a tuple, and print its id
+    #[command(after_help = "Example:\n  cairn tuple write jobs '[\"resize\", 7]' --ttl 1h")]
     Write {
         /// Name of the space
         space: String,
@@ -24,6 +25,7 @@ pub enum TupleCommand {
         ttl: Option<Duration>,
     },
     /// Print the oldest match; exit with 1 if there is none
+    #[command(after_help = "Example:\n  cairn tuple read jobs '[\"resize\", null]'")]
     Read {
         #[command(flatten)]
         matching: Matching,
@@ -32,6 +34,7 @@ pub enum TupleCommand {
         wait: Duration,
     },
     /// Remove and print the oldest match; exit with 1 if there is none
+    #[command(after_help = "Example:\n  cairn tuple take jobs '[\"resize\", null]' --wait 30s --hold 1m")]
     Take {
         #[command(flatten)]
         matching: Matching,
@@ -49,6 +52,7 @@ pub enum TupleCommand {
         dead_letters: Option<String>,
     },
     /// Remove a held tuple
+    #[command(after_help = "Example:\n  cairn tuple ack jobs 12.1")]
     Ack {
         #[command(flatten)]
         held: Held,
@@ -60,6 +64,7 @@ pub enum TupleCommand {
         to: Option<String>,
     },
     /// Make a held tuple available again
+    #[command(after_help = "Example:\n  cairn tuple release jobs 12.1 --delay 30s")]
     Release {
         #[command(flatten)]
         held: Held,
@@ -68,6 +73,7 @@ pub enum TupleCommand {
         delay: Option<Duration>,
     },
     /// Keep a tuple held
+    #[command(after_help = "Example:\n  cairn tuple extend jobs 12.1 1m")]
     Extend {
         #[command(flatten)]
         held: Held,
@@ -76,8 +82,10 @@ pub enum TupleCommand {
         hold: Duration,
     },
     /// Count the matches that are available
+    #[command(after_help = "Example:\n  cairn tuple count jobs '[\"resize\", null]'")]
     Count(Matching),
     /// Print each match that is written from now on
+    #[command(after_help = "Example:\n  cairn tuple subscribe jobs '[\"resize\", null]'")]
     Subscribe(Matching),
     /// List the spaces that have tuples
     #[command(name = "list", visible_alias = "spaces")]

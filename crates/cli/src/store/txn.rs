@@ -33,7 +33,7 @@ revision, del and the number of keys, or get with key, revision and value, once 
 
 Examples:
   cairn kv txn --if 'version(lock) = 0' --then 'put lock me' --else 'get lock'
-  cairn kv txn --if 'value(state) = \"two words\"' --then 'put state done' --then 'del queue/ --prefix'
+  cairn kv txn --if 'value(state) = \"two words\"' --then 'put state done' --then 'del q/ --prefix'
   printf 'revision(a) > 1\\n\\nput a x\\n\\nget a\\n' | cairn kv txn";
 
 /// A transaction.

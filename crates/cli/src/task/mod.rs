@@ -48,22 +48,26 @@ const STOPPED: i32 = 130;
 pub enum TaskCommand {
     /// Submit a task and return at once
     #[command(after_help = "Examples:\n  \
-        cairn task submit --cpu 500m --memory 64Mi --timeout 30s --retries 2 --name nightly -- ./job.sh\n  \
+        cairn task submit --name nightly --memory 64Mi --timeout 30s --retries 2 -- ./job.sh\n  \
         cairn task submit --file nightly.toml")]
     Submit(Box<Spec>),
     /// List live tasks, the newest last
+    #[command(after_help = "Examples:\n  cairn task list\n  cairn task list --failed --since 1h")]
     List(List),
     /// Show a task's phase, its attempts, and why it waits
+    #[command(after_help = "Example:\n  cairn task status nightly")]
     Status {
         /// Name or id of the task
         task: String,
     },
     /// Show why a task waits and what would help, or how its worker compares with the others
+    #[command(after_help = "Example:\n  cairn task why nightly")]
     Why {
         /// Name or id of the task; an instance of a service is called web/0
         task: String,
     },
     /// Print the output of the latest attempt
+    #[command(after_help = "Examples:\n  cairn task logs -f nightly\n  cairn task logs web/0 --previous --tail 50")]
     Logs {
         /// Name or id of the task
         task: String,
@@ -80,12 +84,14 @@ pub enum TaskCommand {
         Exit status: that of the command; 125 if the connection to it was lost, 127 if it could not be executed.")]
     Exec(exec::Exec),
     /// Stop tasks
+    #[command(after_help = "Example:\n  cairn task stop nightly")]
     Stop {
         /// Names or ids of the tasks
         #[arg(required = true)]
         tasks: Vec<String>,
     },
     /// Wait until tasks have ended, and exit with the status of the first that failed
+    #[command(after_help = "Example:\n  cairn task wait 17 18")]
     Wait {
         /// Names or ids of the tasks
         #[arg(required = true)]

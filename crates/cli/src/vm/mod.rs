@@ -37,15 +37,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Subcommand)]
 pub enum VmCommand {
     /// Create a virtual machine, start it and wait until it runs
+    #[command(after_help = "Examples:\n  \
+        cairn vm create web --image debian-12.qcow2 --cpu 2 --memory 2Gi --disk 20Gi\n  \
+        cairn vm create dev --image debian-12.qcow2 --ssh-key ann.pub --port 2222:22 --network lan")]
     Create(Box<Create>),
     /// List virtual machines
     List,
     /// Show a virtual machine: where it runs, its addresses, and why it does not run
+    #[command(after_help = "Example:\n  cairn vm status web")]
     Status {
         /// Name of the virtual machine
         vm: String,
     },
     /// Print the console output of a virtual machine
+    #[command(after_help = "Example:\n  cairn vm logs -f web")]
     Logs {
         /// Name of the virtual machine
         vm: String,
@@ -57,11 +62,13 @@ pub enum VmCommand {
         tail: Option<usize>,
     },
     /// Attach to the console of a virtual machine; Ctrl-] detaches
+    #[command(after_help = "Example:\n  cairn vm console web")]
     Console {
         /// Name of the virtual machine
         vm: String,
     },
     /// Power off a virtual machine and wait until it is off; its disk is kept
+    #[command(after_help = "Example:\n  cairn vm stop web")]
     Stop {
         /// Name of the virtual machine
         vm: String,
@@ -70,16 +77,19 @@ pub enum VmCommand {
         force: bool,
     },
     /// Suspend a virtual machine and wait until its memory is saved to its disk
+    #[command(after_help = "Example:\n  cairn vm suspend web")]
     Suspend {
         /// Name of the virtual machine
         vm: String,
     },
     /// Start a virtual machine that was stopped or suspended, and wait until it runs
+    #[command(after_help = "Example:\n  cairn vm start web")]
     Start {
         /// Name of the virtual machine
         vm: String,
     },
     /// Save the memory and the disk of a running virtual machine as a named snapshot
+    #[command(after_help = "Example:\n  cairn vm snapshot web before-upgrade")]
     Snapshot {
         /// Name of the virtual machine
         vm: String,
@@ -87,6 +97,7 @@ pub enum VmCommand {
         name: String,
     },
     /// List the snapshots of a virtual machine
+    #[command(after_help = "Example:\n  cairn vm snapshots web")]
     Snapshots {
         /// Name of the virtual machine
         vm: String,
@@ -94,6 +105,7 @@ pub enum VmCommand {
     /// Roll a virtual machine back to a snapshot; later changes are lost
     ///
     /// A stopped VM stays stopped, and resumes from the snapshot when it is started.
+    #[command(after_help = "Example:\n  cairn vm restore web before-upgrade")]
     Restore {
         /// Name of the virtual machine
         vm: String,
@@ -104,6 +116,7 @@ pub enum VmCommand {
         disk_only: bool,
     },
     /// Remove a snapshot of a virtual machine
+    #[command(after_help = "Example:\n  cairn vm forget web before-upgrade")]
     Forget {
         /// Name of the virtual machine
         vm: String,
@@ -113,6 +126,7 @@ pub enum VmCommand {
     /// Move the volume of a virtual machine, with its snapshots, to another worker
     ///
     /// A running VM is powered off first, and starts again afterwards. If the move fails, it starts where it was.
+    #[command(after_help = "Examples:\n  cairn vm move web --to w3\n  cairn vm move web --cancel")]
     Move {
         /// Name of the virtual machine
         vm: String,
@@ -127,6 +141,7 @@ pub enum VmCommand {
         cancel: bool,
     },
     /// Write a stopped or suspended virtual machine to a file, with its disk and snapshots
+    #[command(after_help = "Example:\n  cairn vm export web web.tar")]
     Export {
         /// Name of the virtual machine
         vm: String,
@@ -134,8 +149,10 @@ pub enum VmCommand {
         file: PathBuf,
     },
     /// Create a virtual machine from an exported one, start it and wait until it runs
+    #[command(after_help = "Example:\n  cairn vm import web2 web.tar --port 2223:22")]
     Import(Import),
     /// Power a virtual machine off, and remove it with its disk
+    #[command(after_help = "Example:\n  cairn vm delete web")]
     Delete {
         /// Name of the virtual machine
         vm: String,

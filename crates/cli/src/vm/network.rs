@@ -16,6 +16,7 @@ use crate::{Connection, Failure, Output, output};
 #[derive(Subcommand)]
 pub enum NetworkCommand {
     /// Create a network for the VMs or the containers of one namespace
+    #[command(after_help = "Example:\n  cairn network create lan --range 10.42.0.0/24")]
     Create {
         /// Name, unique in the cluster: at most 63 lower-case letters, digits or -
         network: String,
@@ -35,11 +36,13 @@ pub enum NetworkCommand {
     /// List networks
     List,
     /// Show a network, and which VM, container or service has each address
+    #[command(after_help = "Example:\n  cairn network status lan")]
     Status {
         /// Name of the network
         network: String,
     },
     /// Delete a network that nothing uses
+    #[command(after_help = "Example:\n  cairn network delete lan")]
     Delete {
         /// Name of the network
         network: String,
@@ -47,6 +50,7 @@ pub enum NetworkCommand {
     /// Free an address that is held because its VM or container may still run on a removed worker
     ///
     /// Make sure first that the worker's machine is off.
+    #[command(after_help = "Example:\n  cairn network release lan 10.42.0.5")]
     Release {
         /// Name of the network
         network: String,

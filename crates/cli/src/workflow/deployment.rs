@@ -15,6 +15,7 @@ use crate::{Connection, Failure, Output, output};
 #[derive(Subcommand)]
 pub enum DeploymentCommand {
     /// Register a program that was written with one of Restate's SDKs; new calls of its services go to it
+    #[command(after_help = "Example:\n  cairn deployment add http://127.0.0.1:9080")]
     Add {
         /// Where all members reach it, such as http://127.0.0.1:9080
         url: String,
@@ -34,6 +35,7 @@ pub enum DeploymentCommand {
     /// List deployments, their services, and their runs that have not ended
     List,
     /// Show a deployment
+    #[command(after_help = "Example:\n  cairn deployment status 1")]
     Status {
         /// Its id
         #[arg(value_parser = id)]
@@ -41,6 +43,7 @@ pub enum DeploymentCommand {
     },
     /// Remove a deployment; the state of its objects stays
     #[command(name = "delete", visible_alias = "remove")]
+    #[command(after_help = "Example:\n  cairn deployment delete 1")]
     Remove {
         /// Its id
         #[arg(value_parser = id)]

@@ -65,6 +65,7 @@ impl RunRef {
 #[derive(Subcommand)]
 pub enum WorkflowCommand {
     /// Start a run; repeating this with the same id and input has no effect
+    #[command(after_help = "Example:\n  cairn workflow start orders 4711 '{\"item\":\"tea\"}'")]
     Start {
         /// Workflow
         workflow: String,
@@ -75,12 +76,15 @@ pub enum WorkflowCommand {
         input: String,
     },
     /// Show a run: its version and host, and what it waits for
+    #[command(after_help = "Example:\n  cairn workflow status orders/4711")]
     Status(Name),
     /// Show a run's journal: steps with their results, sleeps and signals
     ///
     /// What -o json prints can be replayed through other code, see `cairn::workflow::Host::replay`.
+    #[command(after_help = "Example:\n  cairn workflow history orders/4711")]
     History(Name),
     /// Send a run a signal
+    #[command(after_help = "Example:\n  cairn workflow signal orders/4711 approved '\"ann\"'")]
     Signal {
         #[command(flatten)]
         run: Name,
@@ -97,8 +101,12 @@ pub enum WorkflowCommand {
         key: Option<String>,
     },
     /// Wait for a run to end, and print its result as JSON; the exit status is 1 if it failed or was cancelled
+    #[command(after_help = "Example:\n  cairn workflow result orders/4711")]
     Result(Name),
     /// Cancel a run with its child runs and tasks; its handler can compensate
+    #[command(after_help = "Examples:\n  \
+        cairn workflow cancel orders/4711\n  \
+        cairn workflow cancel --all orders --until 30d --dry-run")]
     Cancel {
         #[command(flatten)]
         target: Target,
@@ -107,11 +115,14 @@ pub enum WorkflowCommand {
         force: bool,
     },
     /// End a run and its children at once, without their handlers; short for cancel --force
+    #[command(after_help = "Example:\n  cairn workflow kill orders/4711")]
     Kill(Target),
     /// Keep a run from starting further steps until it is resumed; it counts as stuck, and holds its object
+    #[command(after_help = "Example:\n  cairn workflow pause orders/4711")]
     Pause(Target),
     /// Resume a run that is stuck or paused, or start the next attempt of a failing one at once
     #[command(visible_alias = "resume")]
+    #[command(after_help = "Examples:\n  cairn workflow retry orders/4711\n  cairn workflow retry --all orders")]
     Retry {
         #[command(flatten)]
         target: Target,
@@ -122,6 +133,7 @@ pub enum WorkflowCommand {
     /// Remove a step and everything after it from a run's journal, and resume the run there
     ///
     /// Steps run again with the same idempotency keys, and writes to the store are repeated. Signals stay.
+    #[command(after_help = "Example:\n  cairn workflow reset orders/4711 --to charge")]
     Reset {
         #[command(flatten)]
         run: Name,
@@ -130,8 +142,10 @@ pub enum WorkflowCommand {
         to: String,
     },
     /// Delete a run that has ended, which frees its id
+    #[command(after_help = "Example:\n  cairn workflow delete orders/4711")]
     Delete(Target),
     /// List runs
+    #[command(after_help = "Examples:\n  cairn workflow list orders --since 1h\n  cairn workflow list --stuck")]
     List {
         /// Only runs of this workflow
         workflow: Option<String>,
@@ -142,6 +156,7 @@ pub enum WorkflowCommand {
         filter: Filter,
     },
     /// Show or change a workflow's limit of concurrent runs, and how long its ended runs are kept
+    #[command(after_help = "Example:\n  cairn workflow configure orders --max-runs 50 --retention 30d")]
     Configure {
         /// Workflow
         workflow: String,

@@ -21,17 +21,20 @@ const QUIET: Duration = Duration::from_secs(3);
 pub enum ObjectCommand {
     /// Show an object's state and its queue
     #[command(name = "status", visible_alias = "get")]
+    #[command(after_help = "Example:\n  cairn object status Counter/ann")]
     Get {
         /// NAME/KEY
         #[arg(value_parser = object)]
         object: (String, String),
     },
     /// List the objects that have state or calls
+    #[command(after_help = "Example:\n  cairn object list Counter")]
     List {
         /// Only objects of this name
         name: Option<String>,
     },
     /// Set one value of an object's state, unless it has a call under way
+    #[command(after_help = "Example:\n  cairn object set Counter/ann total 7")]
     Set {
         /// NAME/KEY
         #[arg(value_parser = object)]
@@ -49,8 +52,10 @@ pub enum ObjectCommand {
         clear: bool,
     },
     /// Call a handler, and print its result; exit with 1 if it fails
+    #[command(after_help = "Example:\n  cairn object call Counter/ann/add 5")]
     Call(Call),
     /// Call a handler without waiting, and print the invocation id
+    #[command(after_help = "Example:\n  cairn object send Counter/ann/add 5 --delay 1h")]
     Send {
         #[command(flatten)]
         call: Call,
@@ -59,11 +64,13 @@ pub enum ObjectCommand {
         delay: Option<Duration>,
     },
     /// Wait for the result of an invocation, and print it; exit with 1 if it fails
+    #[command(after_help = "Example:\n  cairn object attach $INVOCATION_ID")]
     Attach {
         /// The invocation id
         id: String,
     },
     /// Delete an object's state and promises, unless it has a call under way
+    #[command(after_help = "Examples:\n  cairn object delete Counter/ann\n  cairn object delete --all Counter")]
     Delete {
         /// NAME/KEY
         #[arg(value_parser = object, required_unless_present = "all", conflicts_with = "all")]

@@ -30,6 +30,7 @@ pub enum VolumeCommand {
     /// List every copy of a volume, with its worker and the VM or instance that it belongs to
     List,
     /// List the copies of one volume
+    #[command(after_help = "Example:\n  cairn volume status db/0")]
     Status {
         /// Name of the volume, of its instance such as db/0, or of its VM
         name: String,
@@ -38,6 +39,7 @@ pub enum VolumeCommand {
     ///
     /// A running instance is stopped for the copy, and starts again afterwards. If the move fails or is cancelled, it
     /// starts where it was. Ctrl-C stops waiting, and the move goes on.
+    #[command(after_help = "Examples:\n  cairn volume move db/0 --to w3\n  cairn volume move db/0 --cancel")]
     Move {
         /// Name of the volume, of its instance such as db/0, or of its VM
         name: String,
@@ -65,6 +67,7 @@ pub enum VolumeCommand {
         cairn volume restore db/0 --as rehearsal/0\n  cairn volume restore db/0 --file db.toml")]
     Restore(backups::Restore),
     /// Write the volume of a service's instance to a tar archive; the instance must have ended
+    #[command(after_help = "Example:\n  cairn volume export db/0 db.tar")]
     Export {
         /// Name of the volume or of its instance, such as db/0
         name: String,
@@ -72,6 +75,7 @@ pub enum VolumeCommand {
         file: PathBuf,
     },
     /// Give a service's instance a volume from a tar archive; the instance must not run, and its job need not exist
+    #[command(after_help = "Example:\n  cairn volume import db/0 db.tar --worker w3")]
     Import {
         /// Name of the instance, such as db/0
         name: String,
@@ -85,6 +89,7 @@ pub enum VolumeCommand {
         replace: bool,
     },
     /// Delete the volume of a service's instance, with all its data
+    #[command(after_help = "Example:\n  cairn volume delete db/2")]
     Delete {
         /// Name of the volume or of its instance, such as db/0, as `list` shows them
         name: String,
@@ -95,6 +100,7 @@ pub enum VolumeCommand {
     /// Let a VM or an instance go on with a copy that the cluster does not trust, because the current one is lost
     ///
     /// Whatever was written after this copy was made is lost.
+    #[command(after_help = "Example:\n  cairn volume adopt web-1767225600000 --worker w3")]
     Adopt {
         /// Name of the volume, as `list` shows it
         name: String,
@@ -103,6 +109,7 @@ pub enum VolumeCommand {
         worker: WorkerName,
     },
     /// Delete a copy that nothing uses
+    #[command(after_help = "Example:\n  cairn volume discard web-1767225600000 --worker w3")]
     Discard {
         /// Name of the volume, as `list` shows it
         name: String,
