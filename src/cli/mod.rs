@@ -25,7 +25,7 @@ use cairn_sys::process::child;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use self::node::variables::Variables;
-use self::node::{credentials, start, stopped};
+use self::node::{credentials, setup, start, stopped};
 
 /// Runs services, jobs, VMs, durable workflows and actors on one machine or many, with an etcd-compatible store
 #[derive(Parser)]
@@ -50,6 +50,13 @@ enum Command {
     /// Start a single node for development; its data is kept between runs
     #[command(after_help = "Examples:\n  cairn dev\n  cairn dev --data-dir /tmp/cairn --listen 127.0.0.1:7500")]
     Dev(start::Dev),
+    /// Write the configuration and the credentials of a cluster's machines, and a context for you
+    ///
+    /// Each machine gets a folder, which you copy to its /etc/cairn. It makes the machine a server and a worker, with TLS. Run this again to add a
+    /// machine, or after you have replaced a token or a key. It changes no machine itself.
+    #[command(after_help = "Examples:\n  cairn setup m1 --backup-to s3:https://s3.example.org/backups/cluster\n  \
+        cairn setup m2 m3")]
+    Setup(setup::Setup),
     /// Found a cluster in an empty data directory, and exit
     ///
     /// Run it once, as the user that runs the node. A service that starts without --bootstrap cannot found a second cluster by accident.
@@ -179,6 +186,7 @@ pub fn main() -> i32 {
             Command::Watchdog(watchdog) => watchdog.run().await.map(|()| 0),
             Command::Generate(generate) => generate.run(Cli::command()).map(|()| 0),
             Command::Start(start) => start.run().await.map(|()| 0),
+            Command::Setup(setup) => setup.run().map(|()| 0),
             Command::Credentials(credentials) => credentials.run().map(|()| 0),
             Command::Client(command) => command.run(&needs).await,
             Command::Snapshot { connection, command } => command.run(&connection).await.map(|()| 0),

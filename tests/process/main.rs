@@ -45,6 +45,7 @@ mod scheduling;
 mod secrets;
 mod secured;
 mod services;
+mod setup;
 mod shipping;
 mod shop;
 mod tasks;

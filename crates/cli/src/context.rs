@@ -24,6 +24,7 @@ pub enum ContextCommand {
         /// Name of the context
         #[arg(value_parser = check_name)]
         name: String,
+        /// What the context stores
         #[command(flatten)]
         options: Options,
     },
@@ -164,6 +165,48 @@ impl Stored {
     }
 }
 
+/// Fails if the context with this name belongs to another cluster than the one with this authority.
+pub fn check_free(name: &str, authority: &Path) -> Result<(), Fault> {
+    let Some(taken) = Stored::load()?.context.remove(name) else { return Ok(()) };
+    let own = authority.canonicalize().ok();
+    if own.is_some() && taken.tls_ca.and_then(|path| Path::new(&path).canonicalize().ok()) == own {
+        return Ok(());
+    }
+    Err(Fault::new(format!(
+        "the context {name} is for another cluster or directory; choose another with --name, or run: cairn context delete {name}"
+    )))
+}
+
+/// Stores the context of a cluster. It is put in use only if it is new and no other is, so that no command silently goes
+/// to another cluster than before.
+pub fn store(name: &str, endpoints: &str, authority: &Path, token: &Path) -> Result<(), Fault> {
+    let path = |path: &Path| file(&path.to_string_lossy()).map(Some).map_err(Fault::new);
+    let mut stored = Stored::load()?;
+    if stored.current.is_empty() && !stored.context.contains_key(name) {
+        stored.current = name.into();
+    }
+    let options = stored.context.entry(name.into()).or_default();
+    options.endpoints = Some(endpoints.into());
+    options.tls_ca = path(authority)?;
+    if options.token_file.is_none() && options.user.is_none() {
+        options.token_file = path(token)?;
+    }
+    stored.store()?;
+    if stored.current == name {
+        say!("context {name} is in use, with {endpoints}");
+        warn_of_variables();
+    } else {
+        tell!("warning: commands do not go to this cluster yet; run: cairn context use {name}");
+    }
+    Ok(())
+}
+
+fn warn_of_variables() {
+    for variable in ["CAIRN_CONTEXT", "CAIRN_ENDPOINTS"].into_iter().filter(|it| std::env::var_os(it).is_some()) {
+        tell!("warning: {variable} is set, and takes precedence");
+    }
+}
+
 /// The options that a context adds to a command, by their ids. A context that is named takes precedence over the
 /// environment. The one in use does not, and is ignored with other endpoints, which must not get its token.
 pub(crate) fn options_for(command: &ArgMatches) -> Result<Vec<(&'static str, String)>, Fault> {
@@ -229,11 +272,7 @@ impl ContextCommand {
                 stored.get(&name)?;
                 Stored { current: name.clone(), ..stored }.store()?;
                 say!("context {name} is in use");
-                for variable in
-                    ["CAIRN_CONTEXT", "CAIRN_ENDPOINTS"].into_iter().filter(|it| std::env::var_os(it).is_some())
-                {
-                    tell!("warning: {variable} is set, and takes precedence");
-                }
+                warn_of_variables();
             }
             Self::Delete { name } => {
                 stored.get(&name)?;

@@ -27,7 +27,7 @@ mod admin;
 mod command;
 mod compose;
 mod connection;
-mod context;
+pub mod context;
 mod failure;
 pub mod generate;
 pub mod help;

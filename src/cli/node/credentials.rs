@@ -21,13 +21,15 @@ pub struct Credentials {
     #[arg(long, default_value = "credentials")]
     dir: PathBuf,
     /// Validity of the node's certificate in days, from 1 to 3650
-    #[arg(long, default_value = "730", value_parser = whole::<u64>("number of days", 1..=AUTHORITY_DAYS))]
+    #[arg(long, default_value_t = CERTIFICATE_DAYS, value_parser = whole::<u64>("number of days", 1..=AUTHORITY_DAYS))]
     days: u64,
     /// Host names and IP addresses of the node; its files are named after the first
     #[arg(required = true)]
     hosts: Vec<String>,
 }
 
+/// Default validity of a node's certificate in days.
+pub(super) const CERTIFICATE_DAYS: u64 = 730;
 /// Validity of the authority's certificate in days.
 const AUTHORITY_DAYS: u64 = 3_650;
 /// Common name of the authority. Clients trust its key, not this name.
@@ -39,8 +41,6 @@ impl Credentials {
         let at = |name: &str| self.dir.join(name);
         self.hosts.iter().try_for_each(|host| check_host(host))?;
         let first = &self.hosts[0];
-        let mut params = CertificateParams::new(self.hosts.clone())
-            .context(|| format!("make a certificate for {}", self.hosts.join(", ")))?;
         let (certificate, key) = (at(&format!("{first}.pem")), at(&format!("{first}.key")));
         for path in [&certificate, &key] {
             if path.exists() {
@@ -48,36 +48,8 @@ impl Credentials {
                 return Err(Fault::new(text).into());
             }
         }
-        cairn_sys::make_dir(&self.dir).context(|| format!("make {}", self.dir.display()))?;
-        let authority = self.authority()?;
-        let token = at("token");
-        let has_token = token.exists();
-        if has_token {
-            read(&token)?.parse::<Tokens>().context(|| format!("read {}", token.display()))?;
-        } else {
-            let mut bytes = [0; 32];
-            let io = cairn_sys::client_io(None)?;
-            io.rng.stream("token").fill(&mut bytes);
-            let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-            write(&token, &format!("{hex}\n"), true)?;
-        }
-        let sealing_key = at("sealing-key");
-        if AgeKeys::create_file(&sealing_key).context(|| format!("write {}", sealing_key.display()))? {
-            say!("wrote {}", sealing_key.display());
-            if has_token {
-                tell!("warning: this sealing key is new; if your servers already have one, put that in its place");
-            }
-        }
-        params.distinguished_name.push(DnType::CommonName, first.as_str());
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        params.use_authority_key_identifier_extension = true;
-        valid_for(&mut params, self.days)?;
-        let failed = || format!("make the certificate of {first}");
-        let pair = KeyPair::generate().context(failed)?;
-        let signed = params.signed_by(&pair, &authority).context(failed)?;
-        write(&key, &pair.serialize_pem(), true)?;
-        write(&certificate, &signed.pem(), false)?;
+        Directory::open(&self.dir)?.issue(&self.hosts, self.days)?;
+        let (token, sealing_key) = (at("token"), at("sealing-key"));
         say!("\nStart the node at {first} with");
         say!(
             "  --tls-ca {} --tls-cert {} --tls-key {} --token-file {}",
@@ -90,10 +62,55 @@ impl Credentials {
         say!("Give servers also --sealing-key {}, and keep a copy: no backup has it.", sealing_key.display());
         Ok(())
     }
+}
+
+/// A directory with a cluster's authority, its token and its sealing key.
+pub(super) struct Directory<'a> {
+    dir: &'a Path,
+    authority: Issuer<'static, KeyPair>,
+}
+
+impl<'a> Directory<'a> {
+    /// Opens the directory, and creates what it lacks.
+    pub(super) fn open(dir: &'a Path) -> Result<Self, Fault> {
+        cairn_sys::make_dir(dir).context(|| format!("make {}", dir.display()))?;
+        let authority = Self::authority(dir)?;
+        let token = dir.join("token");
+        let has_token = token.exists();
+        if has_token {
+            read(&token)?.parse::<Tokens>().context(|| format!("read {}", token.display()))?;
+        } else {
+            write(&token, &format!("{}\n", random_secret()?), true)?;
+        }
+        let sealing_key = dir.join("sealing-key");
+        if AgeKeys::create_file(&sealing_key).context(|| format!("write {}", sealing_key.display()))? {
+            say!("wrote {}", sealing_key.display());
+            if has_token {
+                tell!("warning: this sealing key is new; if your servers already have one, put that in its place");
+            }
+        }
+        Ok(Self { dir, authority })
+    }
+
+    /// Writes the certificate and the key of a node with these names. The files are named after the first.
+    pub(super) fn issue(&self, hosts: &[String], days: u64) -> Result<(), Fault> {
+        let first = &hosts[0];
+        let failed = || format!("make the certificate of {first}");
+        let mut params = CertificateParams::new(hosts).context(failed)?;
+        params.distinguished_name.push(DnType::CommonName, first.as_str());
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.use_authority_key_identifier_extension = true;
+        valid_for(&mut params, days)?;
+        let pair = KeyPair::generate().context(failed)?;
+        let signed = params.signed_by(&pair, &self.authority).context(failed)?;
+        write(&self.dir.join(format!("{first}.key")), &pair.serialize_pem(), true)?;
+        write(&self.dir.join(format!("{first}.pem")), &signed.pem(), false)
+    }
 
     /// The authority in the directory, created if there is none.
-    fn authority(&self) -> Result<Issuer<'static, KeyPair>, Fault> {
-        let (certificate, key) = (self.dir.join("ca.pem"), self.dir.join("ca.key"));
+    fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, Fault> {
+        let (certificate, key) = (dir.join("ca.pem"), dir.join("ca.key"));
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, AUTHORITY);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -120,8 +137,15 @@ impl Credentials {
     }
 }
 
+/// 256 random bits in hexadecimal.
+pub(super) fn random_secret() -> Result<String, Fault> {
+    let mut bytes = [0; 32];
+    cairn_sys::client_io(None)?.rng.stream("token").fill(&mut bytes);
+    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
 /// Checks a host name or an IP address that becomes part of a certificate and of file names.
-fn check_host(host: &str) -> Result<(), Fault> {
+pub(super) fn check_host(host: &str) -> Result<(), Fault> {
     let bad = |why: &str| Err(Fault::new(format!("{host:?} is not a valid host for a certificate: {why}")));
     if let Ok(ip) = host.parse::<std::net::IpAddr>() {
         return if ip.is_unspecified() { bad("it is a wildcard address") } else { Ok(()) };

@@ -9,6 +9,7 @@ mod reload;
 mod remembered;
 mod sealing;
 mod serve;
+pub(super) mod setup;
 pub(super) mod start;
 pub(super) mod stopped;
 mod traces;

@@ -32,6 +32,11 @@ impl Repository {
         restic.snapshots(TAG)
     }
 
+    /// Checks that the repository can be opened, or creates it. Returns whether it is new.
+    pub fn open_or_create(&self, cache: &Path) -> io::Result<bool> {
+        self.restic(cache, None)?.open_or_create()
+    }
+
     /// Stores the files of a directory.
     pub fn store(&self, cache: &Path, name: &str, dir: &Path) -> io::Result<()> {
         let host = name.rsplit_once('-').map_or(name, |(member, _)| member);

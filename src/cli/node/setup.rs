@@ -1,0 +1,196 @@
+//! `cairn setup`: writes the directory `/etc/cairn` of each machine of a cluster, and a context that reaches them.
+//!
+//! The files at the top of the directory are the originals, as `cairn credentials` makes them. Each machine's folder has
+//! copies, which every run writes again, so that they follow a rotation.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use cairn_cli::{Failure, context, say, tell};
+use cairn_drivers::storage::repository::Repository;
+use cairn_drivers::storage::sealing::AgeKeys;
+use cairn_model::error::{Context, Fault};
+use cairn_model::rules::backup::check_repository;
+use cairn_sys::access::read;
+use clap::Args;
+
+use super::credentials::{CERTIFICATE_DAYS, Directory, check_host, random_secret};
+
+const PORT: u16 = 7400;
+/// The files with the list of the machines, and with the address of the backups' repository.
+const MACHINES: &str = "machines";
+const REPOSITORY: &str = "repository";
+const RESTIC_ENV: &str = "restic.env";
+const BACKUP_KEY: &str = "backup.key";
+/// The variables of restic for S3, B2, Azure, Swift and a REST server begin like this.
+const STORAGE_VARIABLES: [&str; 5] = ["AWS_", "B2_", "AZURE_", "OS_", "RESTIC_REST_"];
+
+/// Options of `cairn setup`.
+#[derive(Args)]
+pub struct Setup {
+    /// Host name or IP address of each machine, by which you and the other machines reach it
+    #[arg(required = true)]
+    hosts: Vec<String>,
+    /// Repository of restic for hourly backups of the cluster, such as s3:https://s3.example.org/backups/cluster
+    ///
+    /// It is created if it does not exist, which needs restic on this machine. Its credentials come from your variables, such as
+    /// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Later runs remember it.
+    #[arg(long, value_name = "REPOSITORY")]
+    backup_to: Option<String>,
+    /// Directory for the files; use the same one for all machines of a cluster
+    #[arg(long, default_value = "secrets")]
+    dir: PathBuf,
+    /// Name of the context that is stored for the cluster
+    #[arg(long, default_value = "prod", value_parser = cairn_jobs::worker::check_name)]
+    name: String,
+}
+
+impl Setup {
+    pub fn run(&self) -> Result<(), Failure> {
+        for host in &self.hosts {
+            self.check(host).map_err(|fault| Failure::usage(fault.to_string()))?;
+        }
+        if let Some(address) = &self.backup_to {
+            check_repository("--backup-to", address).map_err(|reject| Failure::usage(reject.to_string()))?;
+            if !address.contains(':') || address.starts_with("local:") {
+                return Err(Failure::usage(format!(
+                    "--backup-to: {address} is a directory of this machine; give a repository that the cluster's machines reach"
+                )));
+            }
+        }
+        context::check_free(&self.name, &self.at("ca.pem"))?;
+        cairn_sys::make_dir(&self.dir).context(|| format!("make {}", self.dir.display()))?;
+        if let Some(address) = &self.backup_to {
+            self.prepare_backups(address)?;
+        }
+        let credentials = Directory::open(&self.dir)?;
+        let mut machines = BTreeSet::from_iter(self.hosts.iter().cloned());
+        machines.extend(self.read_optional(MACHINES)?.iter().flat_map(|text| text.lines().map(str::to_owned)));
+        let endpoints = Vec::from_iter(machines.iter().map(|host| address_of(host)));
+        for host in &self.hosts {
+            if !self.at(&format!("{host}.pem")).exists() {
+                credentials.issue(std::slice::from_ref(host), CERTIFICATE_DAYS)?;
+            }
+            self.write_folder(host, &endpoints)?;
+            say!("wrote {}; copy it to /etc/cairn on {host}", self.at(host).display());
+        }
+        replace(&self.at(MACHINES), &String::from_iter(machines.iter().map(|host| format!("{host}\n"))))?;
+        context::store(&self.name, &endpoints.join(","), &self.at("ca.pem"), &self.at("token"))?;
+        if !self.at(REPOSITORY).exists() {
+            tell!("warning: the cluster has no backups; to add them, run this again with --backup-to");
+        }
+        say!("Keep a copy of {} in a safe place. A restore needs it.", self.dir.display());
+        Ok(())
+    }
+
+    fn at(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    fn read_optional(&self, name: &str) -> Result<Option<String>, Fault> {
+        self.at(name).exists().then(|| read(&self.at(name))).transpose()
+    }
+
+    fn check(&self, host: &str) -> Result<(), Fault> {
+        check_host(host)?;
+        let is_reserved = [MACHINES, REPOSITORY, RESTIC_ENV, "backup", "sealing-key"].contains(&host);
+        if is_reserved || host.ends_with(".pem") || host.ends_with(".key") {
+            return Err(Fault::new(format!(
+                "{host:?} is the name of a file in {}; use an address",
+                self.dir.display()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Makes the repository and the keys of backups. Its address is stored last, when it is known to work.
+    fn prepare_backups(&self, address: &str) -> Result<(), Fault> {
+        let env_file = self.at(RESTIC_ENV);
+        let stored = match env_file.exists() {
+            true => Repository { address: address.into(), env_file: Some(env_file.clone()) }.variables(),
+            false => Ok(Vec::new()),
+        };
+        // The stored password stays, because a repository may have it already. Other variables follow the environment,
+        // so that wrong credentials can be corrected.
+        let mut variables = std::collections::BTreeMap::from_iter(stored.context(|| "read restic's variables".into())?);
+        if !variables.contains_key("RESTIC_PASSWORD") {
+            variables.insert("RESTIC_PASSWORD".into(), random_secret()?);
+        }
+        for (name, value) in std::env::vars_os() {
+            if let (Ok(name), Ok(value)) = (name.into_string(), value.into_string())
+                && STORAGE_VARIABLES.iter().any(|prefix| name.starts_with(prefix))
+                && !value.contains(['\n', '\r'])
+            {
+                variables.insert(name, value);
+            }
+        }
+        replace(&env_file, &String::from_iter(variables.iter().map(|(name, value)| format!("{name}='{value}'\n"))))?;
+        let repository = Repository { address: address.into(), env_file: Some(env_file) };
+        if repository.open_or_create(&self.at(".cache")).context(|| format!("open the repository {address}"))? {
+            say!("created the repository {address}");
+        }
+        AgeKeys::create_file(&self.at(BACKUP_KEY)).context(|| format!("write {}", self.at(BACKUP_KEY).display()))?;
+        replace(&self.at(REPOSITORY), &format!("{address}\n"))
+    }
+
+    /// Writes what one machine needs. The authority's key and the key that decrypts backups are not among that.
+    fn write_folder(&self, host: &str, endpoints: &[String]) -> Result<(), Fault> {
+        let folder = self.at(host);
+        cairn_sys::make_dir(&folder).context(|| format!("make {}", folder.display()))?;
+        let mut files = vec!["ca.pem".into(), "token".into(), "sealing-key".into()];
+        files.extend([format!("{host}.pem"), format!("{host}.key")]);
+        let mut config = configuration(host, endpoints);
+        if let Some(repository) = self.read_optional(REPOSITORY)? {
+            let recipient = public_key(&self.at(BACKUP_KEY))?;
+            config += &format!(
+                "backup_to = {}\nbackup_env = \"/etc/cairn/{RESTIC_ENV}\"\nbackup_encrypt_to = [\"{recipient}\"]\n",
+                toml::Value::from(repository.trim())
+            );
+            files.push(RESTIC_ENV.into());
+        }
+        for name in files {
+            replace(&folder.join(&name), &read(&self.at(&name))?)?;
+        }
+        replace(&folder.join("cairn.toml"), &config)
+    }
+}
+
+fn is_ipv6(host: &str) -> bool {
+    host.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6())
+}
+
+fn address_of(host: &str) -> String {
+    if is_ipv6(host) { format!("[{host}]:{PORT}") } else { format!("{host}:{PORT}") }
+}
+
+fn configuration(host: &str, endpoints: &[String]) -> String {
+    let listen = address_of(if is_ipv6(host) { "::" } else { "0.0.0.0" });
+    let advertise = address_of(host);
+    let join = toml::Value::from(endpoints.to_vec());
+    format!(
+        r#"# `cairn setup` has written this. `cairn start --help` describes each key.
+data_dir = "/var/lib/cairn"
+listen = "{listen}"
+advertise = "{advertise}"
+join = {join}
+token_file = "/etc/cairn/token"
+sealing_key = "/etc/cairn/sealing-key"
+tls_ca = "/etc/cairn/ca.pem"
+tls_cert = "/etc/cairn/{host}.pem"
+tls_key = "/etc/cairn/{host}.key"
+history = "24h"
+"#
+    )
+}
+
+/// The public half of the last key in a file of age.
+fn public_key(path: &Path) -> Result<String, Fault> {
+    let key = read(path)?.lines().rev().find_map(|line| line.trim().parse::<age::x25519::Identity>().ok());
+    key.map(|key| key.to_public().to_string())
+        .ok_or_else(|| Fault::new(format!("{} has no key of age", path.display())))
+}
+
+fn replace(path: &Path, text: &str) -> Result<(), Fault> {
+    cairn_sys::text::replace_private(path, text.as_bytes()).context(|| format!("write {}", path.display()))
+}

@@ -1,0 +1,50 @@
+//! `cairn setup`. That its files make a working cluster is tested by `.ci/long going-live`.
+
+use std::path::Path;
+
+use super::*;
+
+#[track_caller]
+fn cairn(dir: &Path, status: i32, line: &str) -> String {
+    let output = node().args(line.split(' ')).env("XDG_CONFIG_HOME", dir).current_dir(dir).output().unwrap();
+    let said = text(&[output.stdout, output.stderr].concat());
+    assert_eq!(output.status.code(), Some(status), "{line}: {said}");
+    said
+}
+
+#[test]
+fn a_later_machine_gets_the_same_credentials_and_no_key_of_another() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let read = |name: &str| fs::read_to_string(dir.join("secrets").join(name)).unwrap();
+    assert!(cairn(dir, 0, "setup s1").contains("the cluster has no backups"));
+    let first = [read("s1/token"), read("s1/s1.key")];
+    cairn(dir, 0, "setup s1 s2");
+    assert_eq!([read("s2/token"), read("s1/s1.key")], first);
+    assert!(read("s2/cairn.toml").contains(r#"join = ["s1:7400", "s2:7400"]"#));
+    assert!(cairn(dir, 0, "context status").contains("s1:7400,s2:7400"));
+
+    let mut names = Vec::new();
+    for file in fs::read_dir(dir.join("secrets/s2")).unwrap().map(Result::unwrap) {
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o077, 0, "{file:?}");
+        names.push(file.file_name());
+    }
+    names.sort();
+    assert_eq!(names, ["ca.pem", "cairn.toml", "s2.key", "s2.pem", "sealing-key", "token"]);
+}
+
+#[test]
+fn a_refused_setup_writes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    cairn(dir, 0, "context set prod --endpoints other:7400");
+    for (status, line, why) in [
+        (1, "setup s1", "the context prod is for another cluster"),
+        (2, "setup s1 ../s2 --name new", "../s2"),
+        (2, "setup s1 machines --name new", "is the name of a file"),
+        (2, "setup s1 --name new --backup-to /srv/backups", "is a directory of this machine"),
+    ] {
+        assert!(cairn(dir, status, line).contains(why), "{line}");
+        assert!(!dir.join("secrets").exists(), "{line}");
+    }
+}
