@@ -29,8 +29,7 @@ impl Process {
     }
 
     fn kill(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        super::program::end(&mut self.child);
     }
 }
 

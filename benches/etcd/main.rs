@@ -48,6 +48,9 @@ struct Options {
     /// Send each client's puts and gets to all members in turn, as etcd's Go client does
     #[arg(long)]
     rotate: bool,
+    /// Run only Cairn, and print only its rates
+    #[arg(long)]
+    alone: bool,
     /// Enable lease reads on Cairn's leader
     #[arg(long)]
     lease_reads: bool,
@@ -79,10 +82,13 @@ async fn measure(options: &Options) {
     }
     let threads = options.threads.map(|threads| format!("--connection-threads={threads}"));
     let ours: Vec<String> = threads.into_iter().chain(options.lease_reads.then(|| "--lease-reads".into())).collect();
-    let mut clusters =
-        [Cluster::etcd(&dir.path().join("etcd")).await, Cluster::cairn(&dir.path().join("cairn"), &ours).await];
+    let mut clusters = Vec::new();
+    if !options.alone {
+        clusters.push(Cluster::etcd(&dir.path().join("etcd")).await);
+    }
+    clusters.push(Cluster::cairn(&dir.path().join("cairn"), &ours).await);
     let wanted = |kind: &Kind| options.loads.is_empty() || options.loads.iter().any(|name| name == kind.name());
-    if Kind::ALL.iter().any(wanted) {
+    if Kind::ALL.iter().any(wanted) && !options.alone {
         println!(
             "load              clients            etcd/s       cairn/s  ratio   p50 ms: etcd  cairn   p99 ms: etcd  cairn   µs/op: etcd  cairn  ratio   busiest thread: etcd  cairn"
         );
@@ -98,7 +104,12 @@ async fn measure(options: &Options) {
                     turns.push(load::run(cluster, kind, clients, options.seconds, options.rotate).await);
                 }
             }
-            report(kind, clients, turns.map(Measured::median));
+            match turns {
+                [ours, _] if options.alone => {
+                    println!("{:<17} {clients:>7} clients {:>8.0}/s", kind.name(), Measured::median(ours).rate);
+                }
+                both => report(kind, clients, both.map(Measured::median)),
+            }
         }
     }
     if !options.loads.is_empty() || Kind::ALL.iter().any(wanted) {

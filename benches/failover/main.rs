@@ -10,6 +10,7 @@ mod callers;
 #[path = "../../tests/foreign/peer.rs"]
 mod peer;
 #[path = "../etcd/program.rs"]
+#[expect(dead_code, reason = "matrix.py ends the nodes")]
 mod program;
 #[path = "../workflows/server.rs"]
 mod restate;

@@ -25,8 +25,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        super::program::end(&mut self.0);
     }
 }
 

@@ -49,6 +49,9 @@ struct Options {
     /// Afterwards, create this many objects on Cairn and measure their idle cost
     #[arg(long, default_value_t = 0)]
     idle: usize,
+    /// Run only Cairn, and print only its rates
+    #[arg(long)]
+    alone: bool,
     /// Passed by cargo
     #[arg(long, hide = true)]
     bench: bool,
@@ -85,8 +88,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        program::end(&mut self.0);
     }
 }
 
@@ -98,21 +100,35 @@ fn done(command: &mut Command) {
     assert!(command.status().unwrap_or_else(|error| panic!("start {command:?}: {error}")).success(), "{command:?}");
 }
 
-/// Restate's server, and the program that serves the handler and calls it.
-struct Restate {
-    server: Process,
-    _service: Process,
-    load: PathBuf,
-    ingress: String,
+/// The program that serves the handlers and calls them.
+struct Load {
+    _process: Process,
+    program: PathBuf,
     service: String,
 }
 
+/// Restate's server.
+struct Restate {
+    server: Process,
+    ingress: String,
+}
+
 impl Restate {
-    async fn start(dir: &Path) -> Self {
-        let tmp = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        let program = server::program();
+    async fn start(dir: &Path, load: &Load) -> Self {
+        let [ingress, admin, node] = [(); 3].map(|()| free());
+        let mut command = Command::new(server::program());
+        command.args(["--node-name", "one", "--base-dir"]).arg(dir).env("RESTATE_DISABLE_TELEMETRY", "true");
+        command.env("RESTATE_INGRESS__BIND_ADDRESS", &ingress).env("RESTATE_ADMIN__BIND_ADDRESS", &admin);
+        let server = Process::start(command.env("RESTATE_BIND_ADDRESS", node));
+        load.register(&format!("http://{admin}")).await;
+        Self { server, ingress: format!("http://{ingress}") }
+    }
+}
+
+impl Load {
+    fn start() -> Self {
         let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/workflows/restate/Cargo.toml");
-        let target = tmp.join("restate-load");
+        let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("restate-load");
         done(
             Command::new("cargo")
                 .args(["build", "--release", "--manifest-path"])
@@ -120,16 +136,9 @@ impl Restate {
                 .arg("--target-dir")
                 .arg(&target),
         );
-        let (load, [ingress, admin, node, service]) = (target.join("release/restate-load"), [(); 4].map(|()| free()));
-        let mut command = Command::new(program);
-        command.args(["--node-name", "one", "--base-dir"]).arg(dir).env("RESTATE_DISABLE_TELEMETRY", "true");
-        command.env("RESTATE_INGRESS__BIND_ADDRESS", &ingress).env("RESTATE_ADMIN__BIND_ADDRESS", &admin);
-        let server = Process::start(command.env("RESTATE_BIND_ADDRESS", node));
-        let ingress = format!("http://{ingress}");
-        let _service = Process::start(Command::new(&load).args([&ingress, &service, "0", "0", "0"]));
-        let restate = Self { server, _service, load, ingress, service };
-        restate.register(&format!("http://{admin}")).await;
-        restate
+        let (program, service) = (target.join("release/restate-load"), free());
+        let _process = Process::start(Command::new(&program).args(["", &service, "0", "0", "0"]));
+        Self { _process, program, service }
     }
 
     /// Registers the program with either server.
@@ -149,7 +158,7 @@ impl Restate {
 
     fn run(&self, ingress: &str, clients: u64, steps: u64, seconds: u64) -> Vec<u64> {
         let numbers = [clients, steps, seconds].map(|number| number.to_string());
-        let output = Command::new(&self.load).args([ingress, ""]).args(numbers).output().unwrap();
+        let output = Command::new(&self.program).args([ingress, ""]).args(numbers).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         serde_json::from_slice(&output.stdout).unwrap()
     }
@@ -205,17 +214,24 @@ fn median(turns: &[Measured], of: fn(&Measured) -> f64) -> f64 {
 /// Prints a row for each number of clients. `ours` runs Cairn's turn with that number.
 async fn compare(
     options: &Options,
-    (restate, node): (&Restate, &Process),
+    (load, restate, node): (&Load, Option<&Restate>, &Process),
     steps: u64,
     ours: impl AsyncFn(u64) -> Vec<u64>,
 ) {
     let unit = if steps == 0 { "call" } else { "step" };
+    let Some(restate) = restate else {
+        for &clients in &options.clients {
+            let rate = measured(ours(clients).await, steps, options.seconds, Duration::ZERO).steps;
+            println!("{clients:>12} at once {rate:>8.0} {unit}s/s");
+        }
+        return;
+    };
     println!("runs at once  p50 ms: Restate  cairn   {unit}s/s: Restate  cairn   µs/{unit}: Restate  cairn");
     for &clients in &options.clients {
         let (mut their_turns, mut our_turns) = (Vec::new(), Vec::new());
         for _ in 0..options.rounds {
             let before = restate.server.spent();
-            let took = restate.run(&restate.ingress, clients, steps, options.seconds);
+            let took = load.run(&restate.ingress, clients, steps, options.seconds);
             their_turns.push(measured(took, steps, options.seconds, restate.server.spent() - before));
             let before = node.spent();
             let took = ours(clients).await;
@@ -235,7 +251,8 @@ async fn compare(
 async fn main() {
     let options = Options::parse();
     let (dir, Options { steps, seconds, .. }) = (tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), &options);
-    let restate = Restate::start(&dir.path().join("restate")).await;
+    let load = Load::start();
+    let restate = if options.alone { None } else { Some(Restate::start(&dir.path().join("restate"), &load).await) };
     let (address, ingress, data) = (free(), free(), dir.path().join("cairn"));
     let mut command = program::cairn();
     command.args([
@@ -250,11 +267,11 @@ async fn main() {
         "--data-dir",
     ]);
     let (node, ingress) = (Process::start(command.arg(&data)), format!("http://{ingress}"));
-    restate.register(&ingress).await;
-    for (load, steps) in [("calls of objects", 0), ("runs of steps", *steps)] {
-        println!("{load}, with the same program");
-        compare(&options, (&restate, &node), steps, async |clients| restate.run(&ingress, clients, steps, *seconds))
-            .await;
+    load.register(&ingress).await;
+    let systems = (&load, restate.as_ref(), &node);
+    for (name, steps) in [("calls of objects", 0), ("runs of steps", *steps)] {
+        println!("{name}, with the same program");
+        compare(&options, systems, steps, async |clients| load.run(&ingress, clients, steps, *seconds)).await;
     }
     let client = || Client::new(os::client_io(None).unwrap(), &[address.parse().unwrap()], PATIENCE);
     let host = Host::new(os::client_io(None).unwrap(), client()).workflow("work", 1, work);
@@ -265,7 +282,7 @@ async fn main() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     println!("runs of steps, on Cairn in a workflow host");
-    compare(&options, (&restate, &node), *steps, async |clients| run(&client, clients, *steps, *seconds).await).await;
+    compare(&options, systems, *steps, async |clients| run(&client, clients, *steps, *seconds).await).await;
     assert!(!serves.is_finished(), "the host has ended");
     serves.abort();
     if options.idle > 0 {
@@ -282,7 +299,7 @@ async fn main() {
         };
         idle(0).await;
         while made < options.idle {
-            made += restate.run(&ingress, 256, 0, *seconds).len();
+            made += load.run(&ingress, 256, 0, *seconds).len();
         }
         idle(made).await;
     }
