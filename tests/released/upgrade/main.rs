@@ -6,6 +6,7 @@
 #[path = "../../process/bank_member.rs"]
 mod bank_member;
 mod format_7;
+mod format_8;
 #[path = "../../guests/lab.rs"]
 #[allow(dead_code)] // shared with the tests of guests
 mod lab;
