@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use cairn_drivers::storage::restic::Listed;
 use cairn_jobs::worker::WorkerName;
 use cairn_model::features::RESTIC;
+use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{
     BackupPolicy, BackupVerb, JobSpec, OutputRecord, RunBackup, Task, TaskPhase, WorkerStatus,
 };
@@ -171,13 +172,19 @@ async fn run(client: &Client, request: RunBackup) -> Result<Ended, Failure> {
     if let Some(why) = missing_secret(client, source, &policy.unwrap_or_default()).await {
         return Err(Failure::Refused(why));
     }
-    let is_list = request.verb() == BackupVerb::List;
-    let id = client.run_backup(request).await?;
-    if !is_list {
-        tell!("this is task {id}; it goes on after Ctrl-C, until: cairn task stop {id}");
+    let (mut task, mut output) = start_and_follow(client, request.clone()).await?;
+    // A worker that has just died still counts as online, and may have got the task. Only a backup depends on that one.
+    if let Some(worker) = lost_on(&task)
+        && request.verb() != BackupVerb::Store
+        && request.worker == 0
+    {
+        tell!("worker {} does not answer; trying again", title(client, worker).await);
+        (task, output) = start_and_follow(client, request).await?;
     }
-    let mut output = Collector::default();
-    let task = follow(client, id, &mut output).await?;
+    if let Some(worker) = lost_on(&task) {
+        let (name, worker) = (task::name(&task), title(client, worker).await);
+        return Err(Failure::Refused(format!("{name} was lost with worker {worker}; see: cairn worker list")));
+    }
     if task.phase() != TaskPhase::Succeeded || task.stop_wanted {
         let exit = task.attempts.last().and_then(|attempt| attempt.exit.as_ref()).filter(|_| !task.stop_wanted);
         let why = exit.map_or("was stopped".into(), cairn_model::problems::exit_text);
@@ -186,6 +193,22 @@ async fn run(client: &Client, request: RunBackup) -> Result<Ended, Failure> {
     let lines = output.stdout.split(|byte| *byte == b'\n');
     let backups = lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
     Ok(Ended { task, backups, is_whole: !output.has_gaps })
+}
+
+async fn start_and_follow(client: &Client, request: RunBackup) -> Result<(Task, Collector), Failure> {
+    let is_list = request.verb() == BackupVerb::List;
+    let id = client.run_backup(request).await?;
+    if !is_list {
+        tell!("this is task {id}; it goes on after Ctrl-C, until: cairn task stop {id}");
+    }
+    let mut output = Collector::default();
+    Ok((follow(client, id, &mut output).await?, output))
+}
+
+/// The worker with which a task was lost, unless a user has stopped the task.
+fn lost_on(task: &Task) -> Option<u64> {
+    let attempt = task.attempts.last().filter(|_| !task.stop_wanted)?;
+    (attempt.exit.as_ref()?.reason() == Reason::Lost).then_some(attempt.worker)
 }
 
 /// Passes a task's progress on, and keeps its result.
