@@ -117,7 +117,8 @@ impl Review<'_> {
                 None if attempt.token > self.record.last_token => {
                     let end = if attempt.has_succeeded { "succeeded" } else { "was started" };
                     let name = &attempt.name;
-                    let text = format!("{name:.200} {end} on worker {id} after the backup");
+                    let worker = worker::title_of(self.rows, id)?;
+                    let text = format!("{name:.200} {end} on worker {worker} after the backup");
                     self.note("ran_after_backup", name.split('/').next().unwrap_or_default(), text);
                 }
                 Some(_) | None => {}

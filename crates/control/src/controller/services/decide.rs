@@ -181,8 +181,9 @@ impl<'a> Decision<'a> {
             _ if is_hook_pending => 0,
             Phase::Stopped | Phase::Paused => 0,
             _ if awaits_promotion => {
-                let is_canary =
-                    |place: &&u32| has_newest(place) && view.in_place(**place).all(|it| fence(it).is_none());
+                let is_canary = |place: &&u32| {
+                    has_newest(place) && view.in_place(**place).all(|it| fence(view.cluster, it).is_none())
+                };
                 view.update.canary.saturating_sub(view.wanted.iter().filter(is_canary).count() as u32)
             }
             Phase::Steady | Phase::Migrating | Phase::Canary | Phase::Rolling => u32::MAX,
@@ -190,7 +191,8 @@ impl<'a> Decision<'a> {
         let (mut progress, mut moves) = (Progress::default(), Vec::new());
         for place in view.wanted.iter().copied() {
             // A canary in a place that waits for its worker would never start.
-            let is_released = has_newest(&place) || quota > 0 && view.in_place(place).all(|it| fence(it).is_none());
+            let is_released =
+                has_newest(&place) || quota > 0 && view.in_place(place).all(|it| fence(view.cluster, it).is_none());
             quota -= u32::from(!has_newest(&place) && is_released);
             let version = if is_released { Version::Newest } else { Version::Good };
             let may_begin = is_released || self.may_begin_good(place, is_hook_pending);

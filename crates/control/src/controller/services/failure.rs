@@ -128,7 +128,7 @@ impl ServiceView<'_> {
 
     /// Why the last good version could have no instance in a place either.
     fn hopeless(&self, place: u32, room: &mut Room<'_>) -> Result<Option<String>, Fault> {
-        if let Some(why) = self.in_place(place).find_map(fence) {
+        if let Some(why) = self.in_place(place).find_map(|it| fence(self.cluster, it)) {
             return Ok(Some(why));
         }
         if self.is_added(place) {

@@ -219,7 +219,7 @@ impl<'a> Room<'a> {
     fn explain(&self, task: &Task, scene: &Scene<'_>) -> String {
         let home = task.instance.as_ref().map_or(0, |instance| instance.home);
         match scene.worker(home).and_then(|it| scheduler::obstacle(task, it, self.view.cluster.now)) {
-            Some(obstacle) => format!("its volume is on worker {home}: {obstacle}"),
+            Some(obstacle) => format!("its volume is on worker {}: {obstacle}", self.view.cluster.title(home)),
             None => self.never_fits(task).unwrap_or_else(|| self.with_refusals(scene.summary(task))),
         }
     }
@@ -267,7 +267,7 @@ pub fn plan(head: &Head, rows: &View, spec: &JobSpec) -> Result<PlanJobReply, Fa
         }
         let new = view.prototype(Version::Newest, place)?;
         let old = running().next();
-        if let Some(why) = view.in_place(place).find_map(fence).filter(|_| old.is_none()) {
+        if let Some(why) = view.in_place(place).find_map(|it| fence(view.cluster, it)).filter(|_| old.is_none()) {
             reply.unplaceable.push(Unplaceable { place, why, ..Unplaceable::default() });
             continue;
         }

@@ -24,7 +24,7 @@ use cairn_state::{scheduling, service, task};
 use super::decide::Decision;
 use super::fit::{self, Room, Way};
 use super::prepare::Readiness;
-use super::view::{Seen, ServiceView, Version, is_port_refusal};
+use super::view::{Cluster, Seen, ServiceView, Version, is_port_refusal};
 
 /// How long a place may be without a healthy instance before the replacements that wait for it count as blocked, unless
 /// the deadline is shorter.
@@ -91,8 +91,8 @@ pub(super) struct Progress {
 }
 
 /// Why a lost instance keeps its place from every other, if it does for longer than a lease.
-pub(super) fn fence(seen: &Seen) -> Option<String> {
-    let (name, worker) = (seen.name(), seen.worker);
+pub(super) fn fence(cluster: &Cluster<'_>, seen: &Seen) -> Option<String> {
+    let (name, worker) = (seen.name(), cluster.title(seen.worker));
     match () {
         () if !seen.is_silent() || !service::is_single(&seen.task) => None,
         () if service::lasts(&seen.task) => {
@@ -219,14 +219,14 @@ impl<'a> Decision<'a> {
             Place::Outdated { old } => progress.unhealthy += u32::from(!old.is_healthy()),
             Place::Awaited { missing } => {
                 progress.unhealthy += 1;
-                let (name, worker) = (missing.name(), missing.worker);
+                let (name, worker) = (missing.name(), self.view.cluster.title(missing.worker));
                 self.blocked.get_or_insert(format!(
                     "{name} waits for worker {worker}, for at most a minute after the cluster's outage"
                 ));
             }
             Place::Fenced { holder } => {
                 progress.unhealthy += 1;
-                if let Some(why) = fence(holder) {
+                if let Some(why) = fence(self.view.cluster, holder) {
                     progress.stalled.get_or_insert(place);
                     self.blocked.get_or_insert(why);
                 }
@@ -327,7 +327,8 @@ impl<'a> Decision<'a> {
             Way::Blocked(why) => {
                 progress.lacks_room |= room.lacks(&new)?.is_none();
                 let verb = if old.must_leave() { "moved" } else { "replaced" };
-                let text = format!("{} stays on worker {}, and cannot be {verb}: {why}", old.name(), old.worker);
+                let worker = view.cluster.title(old.worker);
+                let text = format!("{} stays on worker {worker}, and cannot be {verb}: {why}", old.name());
                 self.blocked.get_or_insert(text);
                 false
             }

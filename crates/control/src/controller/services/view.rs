@@ -10,6 +10,7 @@ use cairn_model::limits::{DEPENDENCY_PATIENCE, INSTANCES_MAX, MIN_HEALTHY, OUTAG
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::rollout::Origin;
 use cairn_model::proto::v1::{Exit, Head, Instance, Job, JobSpec, Task, Update, Worker};
+use cairn_model::rules::scheduling;
 use cairn_model::rules::service::rollout::Phase;
 use cairn_model::rules::service::{has_old_files, is_alike, release};
 use cairn_model::time::ClusterTime;
@@ -59,6 +60,11 @@ impl<'a> Cluster<'a> {
 
     pub(super) fn worker(&self, id: u64) -> Option<&'a Worker> {
         find(self.workers, id)
+    }
+
+    /// A worker's id and name, for a message.
+    pub(super) fn title(&self, id: u64) -> String {
+        self.worker(id).or_else(|| find(self.removed, id)).map_or(id.to_string(), scheduling::title)
     }
 
     /// Whether a member runs instances of services that have a number as their count.
