@@ -5,6 +5,8 @@ mod config;
 pub(super) mod credentials;
 mod joining;
 mod objects;
+#[cfg(test)]
+mod reference;
 mod reload;
 mod remembered;
 mod sealing;

@@ -18,6 +18,25 @@ A [job](jobs.md) is a file in TOML, or in JSON without nulls. Paths are relative
 `"30s"`, `"64Mi"` or `"500m"`. A key without a default is off. `cairn generate schema` prints this page as a JSON Schema, for editors.
 "#;
 
+/// A port's table has its name as a key, so the schema cannot describe the other keys.
+const PORT_KEYS: &str = r#"
+## The keys of a port
+
+```toml
+ports = ["metrics", { http = 8080, container = 80 }, { dns = 53, protocol = "udp" }]
+```
+
+| key | type | meaning |
+|---|---|---|
+| `NAME` | integer | The port's name, and its number on the worker. With `container` or `guest`, 0 means a free one. |
+| `guest` | integer | For a VM: the guest's port to forward it to. |
+| `container` | integer | For a container with a [network](container-networks.md#published-ports): its own port. Default: the same number. |
+| `protocol` | string | For such a container: "tcp" or "udp". Default: "tcp". |
+| `address` | string | For such a container: the worker's IPv4 address to listen on. Default: all. |
+| `everywhere` | boolean | For such a container: workers without an instance forward the port to one that has. |
+| `ipv6` | boolean | For such a container: the TCP port is open on the worker's IPv6 addresses, too. |
+"#;
+
 struct Page {
     definitions: Value,
     text: String,
@@ -68,7 +87,11 @@ fn the_manual_has_every_key() {
     let mut page = Page { definitions: schema["$defs"].clone(), text: HEAD.into() };
     let generator = &mut super::generator("/$defs");
     let sections = [
-        ("Jobs", "Only `name` is required.", JobKeys::json_schema(generator)),
+        (
+            "Jobs",
+            "A job needs a `name`, and something to run: a `command`, an `image`, `wasm`, a `vm`, a `workflow`, or steps.",
+            JobKeys::json_schema(generator),
+        ),
         (
             "Services",
             "These need `run = \"always\"`; see [services](services.md).",
@@ -81,7 +104,7 @@ fn the_manual_has_every_key() {
         ),
         (
             "Tasks",
-            "These and `name` are also the keys of a [task's file](tasks.md#specification-file). See [programs](programs.md) and [scheduling](scheduling.md).",
+            "These and `name` are also the keys of a [task's file](tasks.md#run-a-command). See [programs](programs.md) and [scheduling](scheduling.md).",
             SpecFile::json_schema(generator),
         ),
         (
@@ -96,6 +119,7 @@ fn the_manual_has_every_key() {
             left.remove(key).iter().for_each(|schema| page.add_key(key, schema));
         }
     }
+    page.text += PORT_KEYS;
     assert!(left.is_empty(), "in no section: {left:?}");
     let mut mint = goldenfile::Mint::new("../../docs/reference");
     mint.new_goldenfile("job-file.md").unwrap().write_all(page.text.as_bytes()).unwrap();
