@@ -122,10 +122,10 @@ def start_bucket():
     os.environ.update(BUCKET="s3:http://192.168.78.1:8333/backups", AWS_ACCESS_KEY_ID="lab", AWS_SECRET_ACCESS_KEY="sesame")
 
 
-def start_machines():
+def start_machines(names=ADDRESSES):
     assert sh("ip route") == "", "start this with tests/operations/run, which isolates it"
     (LAB / "hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{address} {name}\n" for name, address in ADDRESSES.items()))
     sh("""mount --bind $LAB/hosts /etc/hosts; mount -t tmpfs tmpfs /run; ip link set lo up
         ip link add switch address 02:00:00:00:00:01 up type bridge; ip address add 192.168.78.1/24 dev switch""")
     start_bucket()
-    return {name: Machine(name) for name in ADDRESSES}
+    return {name: Machine(name) for name in names}

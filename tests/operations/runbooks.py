@@ -91,7 +91,11 @@ def salvage(cluster, rng):
     leader = cluster.leader()
     for host in SERVERS:
         sh(f"ssh {host} 'systemctl kill -s KILL cairn; systemctl stop cairn'")
+    dead = next(host for host in SERVERS if host != leader)
+    cluster.machines[dead].power_off()
     cluster.follow("Salvage")
+    cluster.machines[dead].replace()
+    sh(f"./install-server {dead}")
     cluster.follow("Salvage", leader, 1)
     restore(cluster)
 

@@ -31,10 +31,10 @@ route = {{ hosts = ["{HOST}"] }}
 """
 
 
-def start_pebble():
-    """Its certificates last for 90 seconds, so each is renewed after a minute."""
+def start_pebble(validity=90):
+    """Its certificates last for this many seconds, and each is renewed after two thirds of that."""
     settings = {"listenAddress": ":14000", "managementListenAddress": ":15000", "certificate": "pebble.pem", "privateKey": "pebble.key"}
-    (LAB / "pebble.json").write_text(json.dumps({"pebble": settings | {"httpPort": 80, "tlsPort": 443, "certificateValidityPeriod": 90}}))
+    (LAB / "pebble.json").write_text(json.dumps({"pebble": settings | {"httpPort": 80, "tlsPort": 443, "certificateValidityPeriod": validity}}))
     sh(f"""openssl req -x509 -newkey rsa:2048 -nodes -keyout pebble.key -out pebble.pem -subj /CN=pebble \
             -addext subjectAltName=IP:{ADMIN} -addext basicConstraints=CA:false
         pebble-challtestsrv -defaultIPv6 '' -http01 '' -https01 '' -tlsalpn01 '' > /dev/null 2>&1 &
@@ -89,10 +89,14 @@ def under_requests(what, action, workers=WORKERS):
     return [began for began, _ in failed]
 
 
-def go_live(cluster):
+def make_proxy_image():
     sh("""rm -rf oci; mkdir -p image/bin; cp $BUILDS/traefik/bin/traefik image/bin
         cp -L --parents /lib64/ld-linux-x86-64.so.2 image
         umoci init --layout oci; umoci new --image oci:traefik; umoci insert --image oci:traefik image /""")
+
+
+def go_live(cluster):
+    make_proxy_image()
     sh(f"cairn proxy enable --email ops@example.org {ACME} --image oci:oci:traefik")
     (LAB / "web.toml").write_text(JOB)
     assert "the CA says" in sh("cairn job run web.toml --var release=1 2>&1"), "the deploy quotes the CA while DNS is wrong"

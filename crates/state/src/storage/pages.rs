@@ -1,7 +1,7 @@
 //! Reads the pages of a redb file without redb, and without trusting any byte.
 //!
 //! redb cannot do that: it parses some pages before it verifies them, and panics on wrong ones. It also writes to a file
-//! when it opens it. The layout is that of redb's file format 3, as its `docs/design.md` describes it:
+//! when it opens it. The layout is that of redb's file format 3, as its design document describes it:
 //!
 //! ```text
 //!   header ──► two commits ──► a directory of tables ──► a B-tree for each table

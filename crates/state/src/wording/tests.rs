@@ -60,8 +60,8 @@ $ cairn events --job web -o json | jq -c '.[] | select(.code == "version_healthy
 {"version":1}
 ```
 
-Codes and fields keep their meaning, and later versions add others. Both are `null` in events from before
-[format 9](cluster.md#upgrades). Most fields are numbers or names. These are not:
+Codes and fields keep their meaning, and later versions add others. Both may be `null` in an event from before an
+[upgrade](../../CHANGELOG.md). Most fields are numbers or names. These are not:
 
 | field | example | notes |
 |---|---|---|
