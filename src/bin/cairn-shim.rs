@@ -9,6 +9,9 @@ fn main() {
     if let Some(status) = cairn_drivers::shim::command::run() {
         cairn_sys::exit(status);
     }
-    tell(format_args!("error: a node starts this program for its tasks; for Cairn's commands, see: cairn --help"));
+    let version = env!("CARGO_PKG_VERSION");
+    tell(format_args!(
+        "error: this is the shim of Cairn {version}, which a node starts for its tasks; see: cairn --help"
+    ));
     cairn_sys::exit(2)
 }

@@ -35,6 +35,7 @@ struct Checked {
 #[derive(PartialEq)]
 struct FileVersion {
     inode: u64,
+    mode: u32,
     changed: (i64, i64),
 }
 
@@ -43,7 +44,7 @@ impl ShimProgram {
     pub(super) fn choose(&self, binary: PathBuf, now: Monotonic) -> PathBuf {
         let small = binary.with_file_name(SMALL_SHIM);
         let Ok(file) = fs::symlink_metadata(&small) else { return binary };
-        let version = FileVersion { inode: file.ino(), changed: (file.ctime(), file.ctime_nsec()) };
+        let version = FileVersion { inode: file.ino(), mode: file.mode(), changed: (file.ctime(), file.ctime_nsec()) };
         let mut checked = self.checked.lock().expect("no code panics while it holds the last check");
         let is_new = match checked.as_ref().filter(|checked| checked.version == version) {
             Some(checked) if checked.is_usable => return small,
@@ -62,8 +63,13 @@ impl ShimProgram {
 
 fn check(small: &Path, file: &Metadata, binary: &Path) -> io::Result<()> {
     // In a shared directory such as /tmp, any user could have put it there.
-    if !file.is_file() || file.uid() != fs::metadata(binary)?.uid() {
+    let own = fs::metadata(binary)?;
+    if !file.is_file() || file.uid() != own.uid() {
         return Err(io::Error::other(format!("it is not a regular file of the owner of {}", binary.display())));
+    }
+    let group_may_write = |it: &Metadata| (it.mode() & 0o020 != 0).then(|| it.gid());
+    if file.mode() & 0o002 != 0 || group_may_write(file).is_some_and(|group| Some(group) != group_may_write(&own)) {
+        return Err(io::Error::other("other users may write it; run chmod go-w on it"));
     }
     // An older shim would silently ignore the settings that it does not know, such as a task's confinement.
     let hash = output_within(Command::new(small).arg("shim-source-hash").stdin(Stdio::null()), CHECK_TIMEOUT)?;
@@ -94,6 +100,8 @@ mod tests {
         assert_eq!(choose(0), binary, "it is not installed");
         install(&small, SOURCE_HASH);
         assert_eq!(choose(0), small);
+        assert!(Command::new("chmod").arg("o+w").arg(&small).status().unwrap().success());
+        assert_eq!(choose(0), binary, "any user could change it");
         install(&small, "0123456789abcdef");
         assert_eq!(choose(0), binary, "an upgrade has replaced it");
         install(&other, SOURCE_HASH);
