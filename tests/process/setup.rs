@@ -34,6 +34,23 @@ fn a_later_machine_gets_the_same_credentials_and_no_key_of_another() {
 }
 
 #[test]
+fn a_later_run_keeps_edits_and_forgets_a_deleted_folder() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    assert!(cairn(dir, 0, "setup S1 typo").contains("cairn init"));
+    let path = dir.join("secrets/s1/cairn.toml");
+    let edited = fs::read_to_string(&path).unwrap().replace("24h", "1h") + "keys_quota = \"4Gi\"\n";
+    fs::write(&path, edited).unwrap();
+    fs::remove_dir_all(dir.join("secrets/typo")).unwrap();
+    assert!(!cairn(dir, 0, "setup s1 s2").contains("cairn init"));
+    let config = fs::read_to_string(&path).unwrap();
+    for line in [r#"history = "1h""#, r#"keys_quota = "4Gi""#, r#"join = ["s1:7400", "s2:7400"]"#] {
+        assert!(config.contains(line), "{config}");
+    }
+    assert!(cairn(dir, 1, "setup s3 --dir elsewhere").contains("/secrets"));
+}
+
+#[test]
 fn a_refused_setup_writes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -41,7 +58,8 @@ fn a_refused_setup_writes_nothing() {
     for (status, line, why) in [
         (1, "setup s1", "the context prod is for another cluster"),
         (2, "setup s1 ../s2 --name new", "../s2"),
-        (2, "setup s1 machines --name new", "is the name of a file"),
+        (2, "setup 10.0.0.256 --name new", "neither an IP address nor a host name"),
+        (2, "setup s1 repository --name new", "is the name of a file"),
         (2, "setup s1 --name new --backup-to /srv/backups", "is a directory of this machine"),
     ] {
         assert!(cairn(dir, status, line).contains(why), "{line}");

@@ -169,12 +169,16 @@ impl Stored {
 pub fn check_free(name: &str, authority: &Path) -> Result<(), Fault> {
     let Some(taken) = Stored::load()?.context.remove(name) else { return Ok(()) };
     let own = authority.canonicalize().ok();
-    if own.is_some() && taken.tls_ca.and_then(|path| Path::new(&path).canonicalize().ok()) == own {
+    let other = taken.tls_ca.and_then(|path| Path::new(&path).canonicalize().ok());
+    if own.is_some() && other == own {
         return Ok(());
     }
-    Err(Fault::new(format!(
-        "the context {name} is for another cluster or directory; choose another with --name, or run: cairn context delete {name}"
-    )))
+    let mut text =
+        format!("the context {name} is for another cluster or directory. For a new cluster, give another --name");
+    if let Some(dir) = other.as_deref().and_then(Path::parent) {
+        text += &format!(". To add a machine to that one, give --dir {}", dir.display());
+    }
+    Err(Fault::new(text))
 }
 
 /// Stores the context of a cluster. It is put in use only if it is new and no other is, so that no command silently goes

@@ -49,6 +49,15 @@ pub fn make_dir(path: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(path)
 }
 
+/// The names in a directory, without those that are not UTF-8.
+pub fn list_dir(path: &Path) -> std::io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(path)? {
+        names.extend(entry?.file_name().into_string());
+    }
+    Ok(names)
+}
+
 /// Creates and syncs a new file, with mode 0600 if `secret` and 0644 otherwise.
 ///
 /// # Errors

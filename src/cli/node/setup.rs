@@ -1,9 +1,10 @@
 //! `cairn setup`: writes the directory `/etc/cairn` of each machine of a cluster, and a context that reaches them.
 //!
 //! The files at the top of the directory are the originals, as `cairn credentials` makes them. Each machine's folder has
-//! copies, which every run writes again, so that they follow a rotation.
+//! copies, which every run writes again, so that they follow a rotation. Those folders are also the list of the machines.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -18,9 +19,13 @@ use clap::Args;
 use super::credentials::{CERTIFICATE_DAYS, Directory, check_host, random_secret};
 
 const PORT: u16 = 7400;
-/// The files with the list of the machines, and with the address of the backups' repository.
-const MACHINES: &str = "machines";
+const CONFIGURATION: &str = "cairn.toml";
+/// The file with the address of the backups' repository.
 const REPOSITORY: &str = "repository";
+const HEADER: &str = "\
+# `cairn start --help` describes each key, and you can add and change keys. `cairn setup` updates only `join`
+# and the keys for backups. It then drops your comments.
+";
 const RESTIC_ENV: &str = "restic.env";
 const BACKUP_KEY: &str = "backup.key";
 /// The variables of restic for S3, B2, Azure, Swift and a REST server begin like this.
@@ -30,7 +35,7 @@ const STORAGE_VARIABLES: [&str; 5] = ["AWS_", "B2_", "AZURE_", "OS_", "RESTIC_RE
 #[derive(Args)]
 pub struct Setup {
     /// Host name or IP address of each machine, by which you and the other machines reach it
-    #[arg(required = true)]
+    #[arg(required = true, value_parser = |host: &str| Ok::<_, Infallible>(host.to_ascii_lowercase()))]
     hosts: Vec<String>,
     /// Repository of restic for hourly backups of the cluster, such as s3:https://s3.example.org/backups/cluster
     ///
@@ -52,12 +57,12 @@ impl Setup {
             self.check(host).map_err(|fault| Failure::usage(fault.to_string()))?;
         }
         if let Some(address) = &self.backup_to {
-            check_repository("--backup-to", address).map_err(|reject| Failure::usage(reject.to_string()))?;
             if !address.contains(':') || address.starts_with("local:") {
                 return Err(Failure::usage(format!(
                     "--backup-to: {address} is a directory of this machine; give a repository that the cluster's machines reach"
                 )));
             }
+            check_repository("--backup-to", address).map_err(|reject| Failure::usage(reject.to_string()))?;
         }
         context::check_free(&self.name, &self.at("ca.pem"))?;
         cairn_sys::make_dir(&self.dir).context(|| format!("make {}", self.dir.display()))?;
@@ -65,8 +70,9 @@ impl Setup {
             self.prepare_backups(address)?;
         }
         let credentials = Directory::open(&self.dir)?;
-        let mut machines = BTreeSet::from_iter(self.hosts.iter().cloned());
-        machines.extend(self.read_optional(MACHINES)?.iter().flat_map(|text| text.lines().map(str::to_owned)));
+        let mut machines = self.machines()?;
+        let is_first_run = machines.is_empty();
+        machines.extend(self.hosts.iter().cloned());
         let endpoints = Vec::from_iter(machines.iter().map(|host| address_of(host)));
         for host in &self.hosts {
             if !self.at(&format!("{host}.pem")).exists() {
@@ -75,17 +81,25 @@ impl Setup {
             self.write_folder(host, &endpoints)?;
             say!("wrote {}; copy it to /etc/cairn on {host}", self.at(host).display());
         }
-        replace(&self.at(MACHINES), &String::from_iter(machines.iter().map(|host| format!("{host}\n"))))?;
         context::store(&self.name, &endpoints.join(","), &self.at("ca.pem"), &self.at("token"))?;
         if !self.at(REPOSITORY).exists() {
             tell!("warning: the cluster has no backups; to add them, run this again with --backup-to");
         }
         say!("Keep a copy of {} in a safe place. A restore needs it.", self.dir.display());
+        if is_first_run {
+            say!("Before you start {}, found the cluster there: cairn init --data-dir /var/lib/cairn", self.hosts[0]);
+        }
         Ok(())
     }
 
     fn at(&self, name: &str) -> PathBuf {
         self.dir.join(name)
+    }
+
+    /// The hosts that have a folder.
+    fn machines(&self) -> Result<BTreeSet<String>, Fault> {
+        let names = cairn_sys::text::list_dir(&self.dir).context(|| format!("read {}", self.dir.display()))?;
+        Ok(names.into_iter().filter(|name| self.at(name).join(CONFIGURATION).exists()).collect())
     }
 
     fn read_optional(&self, name: &str) -> Result<Option<String>, Fault> {
@@ -94,7 +108,11 @@ impl Setup {
 
     fn check(&self, host: &str) -> Result<(), Fault> {
         check_host(host)?;
-        let is_reserved = [MACHINES, REPOSITORY, RESTIC_ENV, "backup", "sealing-key"].contains(&host);
+        let last_label = host.rsplit('.').next().unwrap_or_default();
+        if host.parse::<IpAddr>().is_err() && last_label.bytes().all(|byte| byte.is_ascii_digit()) {
+            return Err(Fault::new(format!("{host:?} is neither an IP address nor a host name")));
+        }
+        let is_reserved = [REPOSITORY, RESTIC_ENV, "backup", "sealing-key"].contains(&host);
         if is_reserved || host.ends_with(".pem") || host.ends_with(".key") {
             return Err(Fault::new(format!(
                 "{host:?} is the name of a file in {}; use an address",
@@ -140,19 +158,30 @@ impl Setup {
         cairn_sys::make_dir(&folder).context(|| format!("make {}", folder.display()))?;
         let mut files = vec!["ca.pem".into(), "token".into(), "sealing-key".into()];
         files.extend([format!("{host}.pem"), format!("{host}.key")]);
-        let mut config = configuration(host, endpoints);
+        let path = folder.join(CONFIGURATION);
+        let text = if path.exists() { read(&path)? } else { configuration(host) };
+        let before: toml::Table = text.parse().context(|| format!("read {}", path.display()))?;
+        let mut config = before.clone();
+        config.insert("join".into(), endpoints.to_vec().into());
         if let Some(repository) = self.read_optional(REPOSITORY)? {
-            let recipient = public_key(&self.at(BACKUP_KEY))?;
-            config += &format!(
-                "backup_to = {}\nbackup_env = \"/etc/cairn/{RESTIC_ENV}\"\nbackup_encrypt_to = [\"{recipient}\"]\n",
-                toml::Value::from(repository.trim())
-            );
+            config.insert("backup_to".into(), repository.trim().into());
+            config.insert("backup_env".into(), format!("/etc/cairn/{RESTIC_ENV}").into());
+            let own = toml::Value::from(public_key(&self.at(BACKUP_KEY))?);
+            let mut recipients =
+                config.get("backup_encrypt_to").and_then(toml::Value::as_array).cloned().unwrap_or_default();
+            if !recipients.contains(&own) {
+                recipients.push(own);
+            }
+            config.insert("backup_encrypt_to".into(), recipients.into());
             files.push(RESTIC_ENV.into());
         }
         for name in files {
             replace(&folder.join(&name), &read(&self.at(&name))?)?;
         }
-        replace(&folder.join("cairn.toml"), &config)
+        if config != before {
+            replace(&path, &format!("{HEADER}{config}"))?;
+        }
+        Ok(())
     }
 }
 
@@ -164,16 +193,14 @@ fn address_of(host: &str) -> String {
     if is_ipv6(host) { format!("[{host}]:{PORT}") } else { format!("{host}:{PORT}") }
 }
 
-fn configuration(host: &str, endpoints: &[String]) -> String {
+/// What a new machine starts with.
+fn configuration(host: &str) -> String {
     let listen = address_of(if is_ipv6(host) { "::" } else { "0.0.0.0" });
     let advertise = address_of(host);
-    let join = toml::Value::from(endpoints.to_vec());
     format!(
-        r#"# `cairn setup` has written this. `cairn start --help` describes each key.
-data_dir = "/var/lib/cairn"
+        r#"data_dir = "/var/lib/cairn"
 listen = "{listen}"
 advertise = "{advertise}"
-join = {join}
 token_file = "/etc/cairn/token"
 sealing_key = "/etc/cairn/sealing-key"
 tls_ca = "/etc/cairn/ca.pem"
