@@ -93,3 +93,11 @@ fn each_command_with_arguments_has_an_example_and_each_example_parses() {
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
+
+#[test]
+fn a_command_of_another_program_leads_to_ours() {
+    for (line, tip) in [("cairn status", "'cluster status'"), ("cairn job rollback web", "'revert'")] {
+        let said = parse::<Cli>(line.split(' ')).err().unwrap().to_string();
+        assert!(said.contains(tip), "{said}");
+    }
+}

@@ -78,7 +78,9 @@ impl Failure {
                     ClientError::Rejected(Reject::Auth(AuthReject::UserMissing)) => tell!("Log in: --user NAME"),
                     ClientError::Rejected(Reject::Auth(AuthReject::Denied)) => tell!("{needs}"),
                     error if error.cause() == Some(Cause::TokenNeeded) => {
-                        tell!("If the cluster has users, you can log in instead: --user NAME");
+                        tell!(
+                            "If the cluster has users, you can log in instead: --user NAME. That works only after: cairn auth enable"
+                        );
                     }
                     _ => {}
                 }

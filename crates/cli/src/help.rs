@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command};
 
 /// Each heading with its commands.
@@ -26,6 +26,32 @@ pub const CONNECTION: &str = "Connection and output";
 pub const WIDTH: usize = 100;
 /// How many options `-h` shows, unless the command's examples use more.
 const SHORT_OPTIONS_MAX: usize = 8;
+
+/// Commands that users know from other programs, each with what to type in place of its last word.
+const GUESSES: [(&str, &[&str]); 9] = [
+    ("backup", &["volume backup", "snapshot save"]),
+    ("completion", &["generate completions"]),
+    ("job rollback", &["revert"]),
+    ("logs", &["job logs", "task logs"]),
+    ("member", &["cluster"]),
+    ("node", &["worker", "cluster"]),
+    ("ps", &["job list", "task list"]),
+    ("status", &["cluster status", "job status"]),
+    ("version", &["--version"]),
+];
+
+/// Replaces clap's suggestions, which go by spelling, if the words begin with such a guess.
+pub(crate) fn suggest(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    let is_typed =
+        |guess: &str| guess.split(' ').enumerate().all(|(at, part)| words.get(at + 1).is_some_and(|word| word == part));
+    if let Some((_, meant)) = GUESSES.iter().find(|(guess, _)| is_typed(guess))
+        && error.kind() == ErrorKind::InvalidSubcommand
+    {
+        let meant = meant.iter().map(ToString::to_string).collect();
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(meant));
+    }
+    error
+}
 
 /// Whether clap has returned a help text in place of the arguments.
 pub(crate) fn is_help(error: &clap::Error) -> bool {

@@ -52,7 +52,8 @@ pub fn parse<T: CommandFactory + FromArgMatches>(
     let mut matches = match command().try_get_matches_from(&words) {
         // Only a call that prints help pays for its layout.
         Err(error) if help::is_help(&error) => help::arrange(command(), &words).try_get_matches_from(&words)?,
-        matches => matches?,
+        Err(error) => return Err(help::suggest(error, &words)),
+        Ok(matches) => matches,
     };
     if let Some((name, given)) = matches.subcommand() {
         let mut options = context::options_for(given)

@@ -187,8 +187,7 @@ impl Review<'_> {
     fn check_workers(&mut self) -> Result<(), Fault> {
         for id in self.record.workers.clone() {
             if !self.returned.contains(&id) {
-                let text =
-                    "it has not returned, and its instances may still run; restart it, unless its machine is gone";
+                let text = "it has not returned, and its instances may still run; restart it, unless its machine is gone, and give it half a minute";
                 self.decide(
                     "worker_missing",
                     &format!("worker {}", worker::title_of(self.rows, NodeId(id))?),

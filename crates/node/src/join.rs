@@ -84,7 +84,9 @@ pub(crate) async fn ask(
     let wants_certificate = joins == Joins::Worker { wants_certificate: true };
     let seeds: Vec<&Address> = seeds.iter().filter(|seed| *seed != address).collect();
     if seeds.is_empty() {
-        return Err(Fault::new(format!("{address} is this node itself: to join, name a member of the cluster")));
+        return Err(Fault::new(format!(
+            "{address} is this node itself: to join, name a member of the cluster; to found one, run: cairn init"
+        )));
     }
     let deadline = io.clock.now() + PATIENCE;
     let mut hints: VecDeque<Address> = VecDeque::new();
@@ -131,7 +133,10 @@ pub(crate) async fn ask(
             Err(_) => last = format!("{target}: no answer within {REQUEST_TIMEOUT:?}"),
         }
         if last != told {
-            tracing::warn!(why = last, "could not join yet; retrying");
+            tracing::warn!(
+                why = last,
+                "could not join yet; retrying. A new cluster needs `cairn init` on one machine, and either all members use TLS or none"
+            );
             told.clone_from(&last);
         }
         if hints.is_empty() {

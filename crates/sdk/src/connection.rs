@@ -90,7 +90,11 @@ pub fn login(user: Option<&str>, password: Option<&str>) -> Result<Option<(Strin
         (Some((name, password)), None) => (name.into(), password.into()),
         (None, None) => {
             let read = cairn_sys::read_secret(&format!("Password of {user}: "));
-            (user.into(), read.context(|| "read the password".into())?)
+            let password = read.context(|| "read the password".into())?;
+            if password.is_empty() {
+                tell(format_args!("warning: no password is given for {user}; type it, or set CAIRN_PASSWORD"));
+            }
+            (user.into(), password)
         }
     }))
 }

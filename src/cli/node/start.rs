@@ -112,7 +112,7 @@ impl Init {
         let address = "127.0.0.1:0".parse().expect("an address");
         let identity = cairn_node::found(&os::io(&self.data_dir, None)?, &address).await?;
         say!(
-            "founded cluster {}; start its first member: cairn start --data-dir {}",
+            "founded cluster {}; start its first member, with its service or its --config, or by: cairn start --data-dir {}",
             identity.cluster.hex(),
             self.data_dir.display()
         );

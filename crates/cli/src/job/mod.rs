@@ -457,17 +457,22 @@ pub(crate) async fn await_run(client: &Client, job: &str, number: u64) -> Result
     }
     let run = runs::wait(client, job, number).await?;
     let row = run_row(&run);
-    let mut cause = String::new();
+    let words =
+        format!("run {number} of job {job} {}{}; see: cairn job logs {job}", row[1], cause_of(client, &run).await);
+    Ok(Report { document: run_json(&run), row, words, is_success: run.phase() == RunPhase::Succeeded })
+}
+
+/// How the failed step of a failed run has ended, after a colon. Otherwise it is empty.
+async fn cause_of(client: &Client, run: &JobRun) -> String {
     if let Some(step) =
         run.steps.iter().find(|step| step.phase() == TaskPhase::Failed && run.phase() == RunPhase::Failed)
         && let Ok(reply) = client.get_task(By::Id(step.task)).await
         && let Some(exit) = reply.found.and_then(|mut task| task.attempts.pop()?.exit)
     {
         let subject = if step.name.is_empty() { "it" } else { &step.name };
-        cause = format!(": {subject} {}", output::printable(cairn_model::problems::exit_text(&exit).as_bytes()));
+        return format!(": {subject} {}", output::printable(cairn_model::problems::exit_text(&exit).as_bytes()));
     }
-    let words = format!("run {number} of job {job} {}{cause}; see: cairn job logs {job}", row[1]);
-    Ok(Report { document: run_json(&run), row, words, is_success: run.phase() == RunPhase::Succeeded })
+    String::new()
 }
 
 /// All jobs, in the order of their names.
@@ -484,7 +489,14 @@ pub(crate) async fn all(client: &Client) -> Result<Vec<JobSummary>, Failure> {
 }
 
 async fn list(connection: &Connection) -> Result<(), Failure> {
-    let jobs = all(&connection.client()?).await?;
+    let client = connection.client()?;
+    let jobs = all(&client).await?;
+    if connection.output == Output::Table
+        && let Some(job) = jobs.iter().find_map(|summary| summary.job.as_ref())
+        && let Ok(reply) = client.get_job(&job.name).await
+    {
+        warn_if_held(&reply);
+    }
     let parts = |summary: &JobSummary| {
         let JobSummary { job, spec, run, healthy, .. } = summary.clone();
         (job.unwrap_or_default(), spec.unwrap_or_default(), run, healthy)
@@ -526,6 +538,12 @@ async fn list(connection: &Connection) -> Result<(), Failure> {
     let rows: Vec<_> = jobs.iter().map(row).collect();
     output::table(connection.output, &["NAME", "VERSION", "RUNS", "NEXT", "NEWEST RUN"], &rows);
     Ok(())
+}
+
+fn warn_if_held(reply: &GetJobReply) {
+    if reply.is_held {
+        tell!("warning: this shows the instances as they were in the backup: {}", cairn_model::rules::restore::IS_HELD);
+    }
 }
 
 /// The state that keeps the job from starting new work, if any.
@@ -571,6 +589,7 @@ async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
     const RUNS: usize = 5;
     let client = connection.client()?;
     let (job, reply) = find(&client, name).await?;
+    warn_if_held(&reply);
     let spec = newest(&reply);
     if spec.service.is_some() {
         service::status(connection, &client, &job, &spec, reply.clone()).await?;
@@ -612,6 +631,11 @@ async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
     }
     if !runs.is_empty() {
         output::table(connection.output, &RUN_HEAD, &runs);
+    }
+    if let Some(run) =
+        reply.runs.last().filter(|run| run.phase() == RunPhase::Failed && connection.output == Output::Table)
+    {
+        say!("\nrun {} failed{}; see: cairn job logs {name}", run.run, cause_of(&client, run).await);
     }
     Ok(())
 }

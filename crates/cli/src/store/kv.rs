@@ -347,12 +347,16 @@ impl Kv {
     }
 }
 
-/// Reads a value from standard input, up to one byte over the request limit, so that the member refuses an oversized
-/// one. An empty file is a valid value; an empty pipe means that an earlier command has failed.
+/// Reads a value from standard input. An empty file is a valid value; an empty pipe means that an earlier command has failed.
 fn given() -> Result<Bytes, Failure> {
     let mut value = Vec::new();
     let read = std::io::stdin().lock().take(REQUEST_BYTES_MAX as u64 + 1).read_to_end(&mut value);
     read.context(|| "read the value from standard input".into())?;
+    if value.len() > REQUEST_BYTES_MAX {
+        return Err(Failure::Refused(format!(
+            "standard input has more than {REQUEST_BYTES_MAX} bytes, and a request has at most that; split the value, or store it elsewhere"
+        )));
+    }
     if value.is_empty() && stdout::input_is_pipe() {
         let text = "no value is given, and nothing came on standard input; write '' for an empty value";
         return Err(Failure::Refused(text.into()));

@@ -166,7 +166,10 @@ impl Rules<'_> {
             && job.updated_ms <= version.put_ms
         {
             let why = version.why.split_once(": ").map_or(&*version.why, |(_, why)| why);
-            let text = format!("was rolled back from version {}: {why}", job.gone_back_from);
+            let text = format!(
+                "was rolled back from version {}: {why}. This is listed for an hour, or until its next deploy",
+                job.gone_back_from
+            );
             found.push((Kind::UpdateRolledBack, text));
         }
         Ok(found)

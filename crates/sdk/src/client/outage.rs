@@ -44,7 +44,9 @@ impl Client {
                 "A login needs a majority of the voters. With --token-file instead of --user, `cairn cluster status` shows which are missing"
             }
             Outage::Explained | Outage::Connection(NotPlain) => return None,
-            Outage::Connection(NoListener) => "Is a node running there? Start one with: cairn dev",
+            Outage::Connection(NoListener) => {
+                "Is a node running there? If it has yet to join a cluster, its log says why. To try Cairn, run: cairn dev"
+            }
             Outage::Connection(NotTls) => "The endpoint does not use TLS: leave out --tls-ca",
             Outage::Connection(OtherAuthority) => "The endpoint's certificate is not from the authority in --tls-ca",
             Outage::Connection(Broken) => "The endpoint accepts connections. If it uses TLS, give --tls-ca",
