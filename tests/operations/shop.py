@@ -1,5 +1,6 @@
 """examples/shop in the lab, and its customers, who keep their own ledger."""
 
+import contextlib
 import http.client
 import itertools
 import os
@@ -43,6 +44,7 @@ class Customers:
         self.failures = []
         self.waits = []
         self.failed_at = {}
+        self.connect_by_route = None
         self.carts = itertools.count(2)
         self.arrive()
 
@@ -77,20 +79,21 @@ class Customers:
 
     def _request(self, method, path):
         while True:
-            connection = http.client.HTTPConnection(self._choose_worker(), 8080, timeout=5)
+            worker = self._choose_worker()
+            is_routed = self.connect_by_route and random.random() < 0.5
             try:
-                connection.request(method, path)
-                response = connection.getresponse()
-                text = response.read().decode()
+                connection = self.connect_by_route(worker) if is_routed else http.client.HTTPConnection(worker, 8080, timeout=5)
+                with contextlib.closing(connection):
+                    connection.request(method, path)
+                    response = connection.getresponse()
+                    text = response.read().decode()
                 if response.status == 200:
                     return text
                 failure = f"{response.status} {text.strip()[:200] if response.status != 502 else ''}"
             except (OSError, http.client.HTTPException) as error:
                 failure = repr(error)
-                self.failed_at[connection.host] = time.monotonic()
-            finally:
-                connection.close()
-            self.failures.append(f"{method} {connection.host}{path}: {failure}")
+                self.failed_at[worker] = time.monotonic()
+            self.failures.append(f"{method} {'https' if is_routed else 'http'}://{worker}{path}: {failure}")
             time.sleep(0.2)
 
     def audit(self):

@@ -1,12 +1,15 @@
 """What can go wrong on a day. Each function causes one trouble, waits until it is listed, and ends it as an operator would."""
 
+import glob
 import itertools
+import mmap
 import subprocess
 
 import shop
 from lab import SERVERS, WORKERS, cairn, say, sh, until
 
 RELEASES = itertools.count(2)
+(FAKETIME,) = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
 # For each job: a file, a setting in it, and a typo.
 MISTAKES = {
     "orders": ("orders.py", "app =", "ap ="),
@@ -114,6 +117,70 @@ def nearly_full_worker(cluster, rng):
     fill_disk(cluster, rng, rng.choice(WORKERS), "500M")
 
 
+def rot(cluster, rng):
+    """Flips a bit in each copy of a value in a stopped server's state file. Nobody asks for that key until the server has noticed."""
+    host = rng.choice([cluster.leader(), *SERVERS])
+    say(f"  of {host}")
+    problem = f"disk_damaged {cluster.ids()[host]}"
+    value = rng.randbytes(100).hex()
+    read = f"cairn kv get heirloom --serializable --context prod --endpoints {host}:7400"
+    sh(f"cairn kv put heirloom {value}")
+    until(f"{host} has the value", lambda: sh(read, None).strip() == value)
+    sh(f"ssh {host} systemctl stop cairn")
+    (state,) = cluster.machines[host].data.glob("*.redb")
+    with state.open("r+b") as file, mmap.mmap(file.fileno(), 0) as content:
+        while (at := content.find(value.encode(), 0)) >= 0:
+            content[at] ^= 1
+    sh(f"ssh {host} systemctl start cairn")
+    cluster.shows(problem)
+    assert until(f"{host} answers", lambda: sh(read, None)).strip() == value
+    until("the state is replaced", lambda: sh(f"ssh {host} rm -v /var/lib/cairn/damaged-state", None))
+
+
+def wrong_clock(cluster, rng):
+    """Restarts a node with a wrong date. Its tasks keep the right one."""
+    host, hours = rng.choice([cluster.leader(), rng.choice(SERVERS), rng.choice(WORKERS)]), rng.choice(["+3", "-0.5", "+48"])
+    say(f"  of {host}, by {hours} h")
+    problem = f"clock_skew {cluster.ids()[host]}"
+    settings = "/etc/systemd/system/cairn.service.d/clock.conf"
+    variables = f"LD_PRELOAD={FAKETIME} FAKETIME={hours}h FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1"
+    restart = f"ssh {host} 'systemctl daemon-reload; systemctl restart cairn'"
+    sh(f"""printf '[Service]\\nEnvironment={variables}\\n' | ssh {host} 'cat > {settings}'; {restart}""")
+    cluster.shows(problem)
+    cluster.customers.await_orders()
+    cluster.watch(rng.uniform(10, 25))
+    sh(f"ssh {host} rm {settings}; {restart}")
+
+
+def interrupted_backup(cluster, rng):
+    """The database's machine loses its power during a backup. The next backup must work."""
+    with subprocess.Popen("cairn volume backup shop:db/0".split(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL):
+        until("the backup begins", lambda: "db/backup-0" in sh("cairn task list"))
+        lose(cluster, rng, cluster.database(), lambda it: it.power_off(), lambda it: it.power_on())
+    cluster.customers.await_orders()
+    until("a backup succeeds", lambda: "is backed up" in sh("cairn volume backup shop:db/0", None))
+
+
+def rehearsed_restore(cluster, rng):
+    """A backup that is taken under orders has all that were answered before it."""
+    answered = set(cluster.customers.ledger)
+    shop.as_alice("""cairn volume backup shop:db/0; cairn volume restore shop:db/0 --as shop:trial/0
+        sed 's/^name = "db"/name = "trial"/; /^.backup.$/,/^$/d; /^bucket/d' db.toml > ../trial.toml; cairn job run ../trial.toml -n shop""")
+    stored = shop.as_alice("cairn task exec shop:trial/0 -- psql -Atc 'SELECT cart FROM orders'").split()
+    assert answered <= set(stored), f"the backup lacks {answered - set(stored)}"
+    sh("cairn job stop shop:trial --remove; until cairn volume delete shop:trial/0; do sleep 1; done")
+
+
+def lost_database(cluster, rng):
+    """The database's machine is lost with its disk. The customers pause, because later orders would not be in the backup."""
+    cluster.customers.leave()
+    shop.as_alice("cairn volume backup shop:db/0")
+    host = cluster.database()
+    lose(cluster, rng, host, lambda it: it.replace(), lambda _: shop.as_alice("cairn volume restore shop:db/0"))
+    cluster.customers.arrive()
+    cluster.follow("Replace a worker", host, 1)
+
+
 def new_authority(cluster, rng):
     before = len(cluster.customers.failures)
     cluster.follow("Replace the CA")
@@ -175,7 +242,9 @@ def moved_database(cluster, rng):
 
 
 MAINTENANCE = [rotations, new_authority, rebooted_server, rebooted_worker, replaced_server, replaced_worker, moved_database]
-ACCIDENTS = [bad_deploy, flood, killed_leader, power_cut, isolated_leader, isolated_worker, blackout, full_server, full_worker, nearly_full_worker]
+ACCIDENTS = [bad_deploy, flood, killed_leader, power_cut, isolated_leader, isolated_worker, blackout, full_server, full_worker, nearly_full_worker,
+             rot, wrong_clock]
+RESTORES = [interrupted_backup, rehearsed_restore, lost_database]
 
 
 def endure(cluster, trouble, rng):
