@@ -32,6 +32,13 @@ def add_route(cluster):
     cluster.recovers()
 
 
+def await_site():
+    """A new worker first fetches the proxy's image. That is no problem for a minute."""
+    for host in WORKERS:
+        request = f"{sites.CURL} -f -m 5 --connect-to ::{host} -X PUT https://{sites.HOST}/window-shopper/tea && echo served"
+        until(f"{host} serves the site", lambda: "served" in sh(request, None), 60)
+
+
 def check_level(samples):
     """Checks that no resource keeps growing, by the node of each role that uses most."""
     for hosts in (SERVERS, WORKERS):
@@ -48,10 +55,9 @@ with open_shop() as cluster:
     samples = []
     for trouble in order(rng, minutes * 60):
         troubles.endure(cluster, trouble, rng)
+        await_site()
         samples.append({host: until(f"{host} runs", it.usage) for host, it in cluster.machines.items()})
     check_level(samples)
-    for host in WORKERS:
-        sh(f"{sites.CURL} -f --connect-to ::{host} -X PUT https://{sites.HOST}/last-cart/tea")
     until(f"not even {LINGERING} is listed", lambda: not cluster.look(), 660)
     # A trigger is refused while a scheduled run is active.
     cairn("job pause shop:report")
