@@ -62,7 +62,8 @@ class Machine:
         self.power_on()
 
     def replace(self):
-        self.power_off()
+        if self.is_on:
+            self.power_off()
         sh(f"umount -l {self.dir}")
         self.install()
 
