@@ -387,14 +387,18 @@ impl ClusterService {
         // The voters must be no older than the view: Raft's status is published after the state has changed.
         self.0.applied_beyond(Index(head.applied_index.saturating_sub(1)), asker.deadline).await?;
         let mut status = (*self.0.raft.status()).clone();
+        controller::check_removal(&status, id).map_err(Status::failed_precondition)?;
         if status.voters.contains(&id) {
             // Raft counts a voter as active for a second or two after it has failed, and a removal cannot be undone.
             let staying = status.active.iter().copied().filter(|other| ![id, status.id].contains(other));
             let staying = staying.filter(|other| status.voters.contains(other));
             let probes = staying.map(async |other| round_trip(&self.0, other).await.map(|_| other));
             status.active = join_all(probes).await.into_iter().flatten().collect();
+            // The probe's connection may still lead to the former address of a restarted voter. The caller tries again until
+            // the voter answers, or until Raft has given it up too.
+            controller::check_removal(&status, id)
+                .map_err(|why| not_done(Code::Unavailable, format!("not done: {why}")))?;
         }
-        controller::check_removal(&status, id).map_err(Status::failed_precondition)?;
         if id == status.id {
             self.0
                 .raft
