@@ -61,6 +61,8 @@ VOLATILE = [
     r"\bCES?T\b",
     r"\b0\.\d+\.\d+\b(?![.:])",
     r"\binv_\w+",
+    r"\bage1\w+",
+    r"\bprocess \d+",
 ]
 
 
