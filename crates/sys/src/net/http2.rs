@@ -22,6 +22,8 @@ use tonic::body::Body;
 use tower::{BoxError, ServiceExt as _, service_fn};
 
 use super::CONNECT_TIMEOUT;
+#[cfg(target_os = "linux")]
+use super::quick_ack::QuickAck;
 
 /// What one response may buffer.
 const STREAM_BYTES: u32 = 128 * 1024;
@@ -30,7 +32,11 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(60);
 /// hyper gives no notice of their arrival.
 const SETTINGS_POLL: Duration = Duration::from_millis(1);
 
-type Driver = Connection<MaybeHttpsStream<TokioIo<tokio::net::TcpStream>>, Body, TokioExecutor>;
+type Stream = MaybeHttpsStream<TokioIo<tokio::net::TcpStream>>;
+#[cfg(target_os = "linux")]
+type Driver = Connection<QuickAck<Stream>, Body, TokioExecutor>;
+#[cfg(not(target_os = "linux"))]
+type Driver = Connection<Stream, Body, TokioExecutor>;
 
 /// One connection. The pool and each open stream hold a reference.
 struct Link {
@@ -58,7 +64,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Another descriptor of a stream's socket. The connection is closed when both are.
-fn duplicate(stream: &MaybeHttpsStream<TokioIo<tokio::net::TcpStream>>) -> std::io::Result<OwnedFd> {
+fn duplicate(stream: &Stream) -> std::io::Result<OwnedFd> {
     let tcp = match stream {
         MaybeHttpsStream::Http(plain) => plain.inner(),
         MaybeHttpsStream::Https(tls) => tls.inner().get_ref().0.inner().inner(),
@@ -125,7 +131,9 @@ impl Pool {
     async fn open(&self) -> Result<Arc<Link>, BoxError> {
         let opened = async {
             let stream = self.connector.clone().oneshot(self.url.clone()).await?;
-            let socket = duplicate(&stream)?;
+            let socket = Arc::new(duplicate(&stream)?);
+            #[cfg(target_os = "linux")]
+            let stream = QuickAck::new(stream, socket.clone());
             let (sender, driver) = Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())
                 .initial_max_send_streams(0)
@@ -143,7 +151,7 @@ impl Pool {
                 })
                 .await;
                 if unanswered.load(Relaxed) > 0 {
-                    let _ = socket2::SockRef::from(&socket).set_linger(Some(Duration::ZERO));
+                    let _ = socket2::SockRef::from(&*socket).set_linger(Some(Duration::ZERO));
                 }
             });
             while link.streams_max().ok_or("it has closed the connection, or does not speak HTTP/2")? == 0 {

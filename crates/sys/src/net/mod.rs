@@ -6,6 +6,8 @@ pub(crate) mod failure;
 mod http2;
 mod issuing;
 mod listener;
+#[cfg(target_os = "linux")]
+mod quick_ack;
 pub(crate) mod tls;
 pub(crate) mod web;
 
