@@ -62,7 +62,8 @@ def lose_first_machine(machines):
 
 def download_backup():
     """The servers have backed themselves up, and the reader's directory opens that."""
-    sh("""cairn snapshot download last.backup --from "$(cat secrets/repository)" --env-file secrets/restic.env --identity secrets/backup.key
+    sh("""cd ~/.cairn/prod
+        cairn snapshot download last.backup --from "$(cat secrets/repository)" --env-file secrets/restic.env --identity secrets/backup.key
         cairn snapshot status last.backup""")
 
 

@@ -4,9 +4,13 @@ use std::path::Path;
 
 use super::*;
 
+const SECRETS: &str = ".cairn/prod/secrets";
+
 #[track_caller]
 fn cairn(dir: &Path, status: i32, line: &str) -> String {
-    let output = node().args(line.split(' ')).env("XDG_CONFIG_HOME", dir).current_dir(dir).output().unwrap();
+    let mut command = node();
+    command.args(line.split(' ')).env("HOME", dir).env("XDG_CONFIG_HOME", dir).current_dir(dir);
+    let output = command.output().unwrap();
     let said = text(&[output.stdout, output.stderr].concat());
     assert_eq!(output.status.code(), Some(status), "{line}: {said}");
     said
@@ -16,7 +20,7 @@ fn cairn(dir: &Path, status: i32, line: &str) -> String {
 fn a_later_machine_gets_the_same_credentials_and_no_key_of_another() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let read = |name: &str| fs::read_to_string(dir.join("secrets").join(name)).unwrap();
+    let read = |name: &str| fs::read_to_string(dir.join(SECRETS).join(name)).unwrap();
     assert!(cairn(dir, 0, "setup s1").contains("the cluster has no backups"));
     let first = [read("s1/token"), read("s1/s1.key")];
     cairn(dir, 0, "setup s1 s2");
@@ -25,7 +29,7 @@ fn a_later_machine_gets_the_same_credentials_and_no_key_of_another() {
     assert!(cairn(dir, 0, "context status").contains("s1:7400,s2:7400"));
 
     let mut names = Vec::new();
-    for file in fs::read_dir(dir.join("secrets/s2")).unwrap().map(Result::unwrap) {
+    for file in fs::read_dir(dir.join(SECRETS).join("s2")).unwrap().map(Result::unwrap) {
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o077, 0, "{file:?}");
         names.push(file.file_name());
     }
@@ -38,16 +42,16 @@ fn a_later_run_keeps_edits_and_forgets_a_deleted_folder() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     assert!(cairn(dir, 0, "setup S1 typo").contains("cairn init"));
-    let path = dir.join("secrets/s1/cairn.toml");
+    let path = dir.join(SECRETS).join("s1/cairn.toml");
     let edited = fs::read_to_string(&path).unwrap().replace("24h", "1h") + "keys_quota = \"4Gi\"\n";
     fs::write(&path, edited).unwrap();
-    fs::remove_dir_all(dir.join("secrets/typo")).unwrap();
+    fs::remove_dir_all(dir.join(SECRETS).join("typo")).unwrap();
     assert!(!cairn(dir, 0, "setup s1 s2").contains("cairn init"));
     let config = fs::read_to_string(&path).unwrap();
     for line in [r#"history = "1h""#, r#"keys_quota = "4Gi""#, r#"join = ["s1:7400", "s2:7400"]"#] {
         assert!(config.contains(line), "{config}");
     }
-    assert!(cairn(dir, 1, "setup s3 --dir elsewhere").contains("/secrets"));
+    assert!(cairn(dir, 1, "setup s3 --dir elsewhere").contains(SECRETS));
 }
 
 #[test]
@@ -63,6 +67,6 @@ fn a_refused_setup_writes_nothing() {
         (2, "setup s1 --name new --backup-to /srv/backups", "is a directory of this machine"),
     ] {
         assert!(cairn(dir, status, line).contains(why), "{line}");
-        assert!(!dir.join("secrets").exists(), "{line}");
+        assert!(!dir.join(".cairn").exists(), "{line}");
     }
 }

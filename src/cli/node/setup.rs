@@ -43,18 +43,19 @@ pub struct Setup {
     /// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Later runs remember it.
     #[arg(long, value_name = "REPOSITORY")]
     backup_to: Option<String>,
-    /// Directory for the files; use the same one for all machines of a cluster
-    #[arg(long, default_value = "secrets")]
-    dir: PathBuf,
-    /// Name of the context that is stored for the cluster
+    /// Directory for the files; use the same one for all machines of a cluster [default: ~/.cairn/NAME/secrets]
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// Name of the cluster, and of the context that is stored for it
     #[arg(long, default_value = "prod", value_parser = cairn_jobs::worker::check_name)]
     name: String,
 }
 
 impl Setup {
     pub fn run(&self) -> Result<(), Failure> {
+        let secrets = Secrets { dir: self.directory()? };
         for host in &self.hosts {
-            self.check(host).map_err(|fault| Failure::usage(fault.to_string()))?;
+            secrets.check(host).map_err(|fault| Failure::usage(fault.to_string()))?;
         }
         if let Some(address) = &self.backup_to {
             if !address.contains(':') || address.starts_with("local:") {
@@ -64,34 +65,50 @@ impl Setup {
             }
             check_repository("--backup-to", address).map_err(|reject| Failure::usage(reject.to_string()))?;
         }
-        context::check_free(&self.name, &self.at("ca.pem"))?;
-        cairn_sys::make_dir(&self.dir).context(|| format!("make {}", self.dir.display()))?;
+        context::check_free(&self.name, &secrets.at("ca.pem"))?;
+        cairn_sys::make_dir(&secrets.dir).context(|| format!("make {}", secrets.dir.display()))?;
         if let Some(address) = &self.backup_to {
-            self.prepare_backups(address)?;
+            secrets.prepare_backups(address)?;
         }
-        let credentials = Directory::open(&self.dir)?;
-        let mut machines = self.machines()?;
+        let credentials = Directory::open(&secrets.dir)?;
+        let mut machines = secrets.machines()?;
         let is_first_run = machines.is_empty();
         machines.extend(self.hosts.iter().cloned());
         let endpoints = Vec::from_iter(machines.iter().map(|host| address_of(host)));
         for host in &self.hosts {
-            if !self.at(&format!("{host}.pem")).exists() {
+            if !secrets.at(&format!("{host}.pem")).exists() {
                 credentials.issue(std::slice::from_ref(host), CERTIFICATE_DAYS)?;
             }
-            self.write_folder(host, &endpoints)?;
-            say!("wrote {}; copy it to /etc/cairn on {host}", self.at(host).display());
+            secrets.write_folder(host, &endpoints)?;
+            say!("wrote {}; copy it to /etc/cairn on {host}", secrets.at(host).display());
         }
-        context::store(&self.name, &endpoints.join(","), &self.at("ca.pem"), &self.at("token"))?;
-        if !self.at(REPOSITORY).exists() {
+        context::store(&self.name, &endpoints.join(","), &secrets.at("ca.pem"), &secrets.at("token"))?;
+        if !secrets.at(REPOSITORY).exists() {
             tell!("warning: the cluster has no backups; to add them, run this again with --backup-to");
         }
-        say!("Keep a copy of {} in a safe place. A restore needs it.", self.dir.display());
+        say!("Keep a copy of {} in a safe place. A restore needs it.", secrets.dir.display());
         if is_first_run {
             say!("Before you start {}, found the cluster there: cairn init --data-dir /var/lib/cairn", self.hosts[0]);
         }
         Ok(())
     }
 
+    /// The default is not below the current directory. That is often a project's, whose files get into commits and images.
+    fn directory(&self) -> Result<PathBuf, Failure> {
+        if let Some(dir) = &self.dir {
+            return Ok(dir.clone());
+        }
+        let home = std::env::home_dir().ok_or_else(|| Failure::usage("there is no home directory; give --dir"))?;
+        Ok(home.join(".cairn").join(&self.name).join("secrets"))
+    }
+}
+
+/// The directory with a cluster's files.
+struct Secrets {
+    dir: PathBuf,
+}
+
+impl Secrets {
     fn at(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
