@@ -101,3 +101,8 @@ fn a_command_of_another_program_leads_to_ours() {
         assert!(said.contains(tip), "{said}");
     }
 }
+
+#[test]
+fn help_may_follow_connection_options() {
+    assert_eq!(help_of(&["cairn", "-n", "shop"].map(String::from), "-h"), help_of(&["cairn".into()], "-h"));
+}

@@ -208,3 +208,9 @@ fn usage_shows_the_name_that_the_program_was_called_by() {
         assert!(help.contains(&format!("Usage: {name} kv get ")), "{help}");
     }
 }
+
+#[test]
+fn completions_leave_internal_commands_out() {
+    let script = text(&run(&["generate", "completions", "bash"]).stdout);
+    assert!(script.contains("--keep-tasks") && !script.contains("watchdog"));
+}

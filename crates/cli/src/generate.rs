@@ -35,7 +35,7 @@ impl Generate {
         match self {
             Self::Completions { shell } => {
                 let mut script = Vec::new();
-                clap_complete::generate(*shell, &mut build_all(command), "cairn", &mut script);
+                clap_complete::generate(*shell, &mut build_all(without_hidden(&command)), "cairn", &mut script);
                 output::print(&script);
             }
             Self::Schema => output::json(&cairn_jobs::file::schema()),
@@ -47,4 +47,10 @@ impl Generate {
         }
         Ok(())
     }
+}
+
+/// The root without its internal commands, which clap would complete although they are hidden.
+fn without_hidden(root: &clap::Command) -> clap::Command {
+    let visible = root.get_subcommands().filter(|command| !command.is_hide_set()).cloned();
+    clap::Command::new("cairn").version(env!("CARGO_PKG_VERSION")).args(root.get_arguments()).subcommands(visible)
 }

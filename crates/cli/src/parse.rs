@@ -125,12 +125,12 @@ fn build(command: Command) -> Command {
     command.about(about).long_about(long_about)
 }
 
-/// Moves the command before the connection options that precede it, each of which has a value.
+/// Moves the command, or a request for help, before the connection options that precede it, each of which has a value.
 fn move_command_first(words: &mut [OsString]) {
     let connection = Connection::augment_args(Command::new(""));
     let mut at = 1;
     while let Some(word) = words.get(at).map(|word| word.to_string_lossy()) {
-        if !word.starts_with('-') {
+        if !word.starts_with('-') || word == "-h" || word == "--help" {
             // The options of `context` belong to its verbs.
             let count = if word == "context" && at + 1 < words.len() { 2 } else { 1 };
             return words[1..at + count].rotate_right(count);
