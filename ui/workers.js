@@ -24,13 +24,13 @@ export async function workers(params, overview) {
   const { shown, head, foot } = select(
     { page: "workers", params, noun: "worker" },
     workers.filter(({ id }) => word(members.get(id)?.role) !== "removed"),
-    ({ id, features = [], status }) => [`worker ${id} ${addressOf(id)} ${features.join(" ")}`, word(status)],
+    (worker) => [`worker ${worker.id} ${addressOf(worker.id)} ${worker.features?.join(" ") ?? ""}`, statusOf(worker)],
   );
   const readings = await measure(shown.filter(isUp).map(({ id }) => id));
   const rows = shown.map((worker) => [
     workerLink(worker.id),
     addressOf(worker.id),
-    state(word(worker.status)),
+    state(statusOf(worker)),
     ...resources(worker, readings.get(worker.id)),
   ]);
   const body = [
@@ -44,6 +44,13 @@ export async function workers(params, overview) {
 
 /** @param {WorkerRow} worker */
 const isUp = (worker) => word(worker.status) !== "offline";
+
+/**
+ * A worker also drains by itself while its node shuts down.
+ * @param {WorkerRow} worker
+ */
+const statusOf = ({ status, drain_wanted }) =>
+  word(status) === "draining" && !drain_wanted ? "stopping" : word(status);
 
 /**
  * @param {WorkerRow} worker
@@ -78,7 +85,7 @@ async function workerPage(worker, member, params, overview) {
   const body = [
     alarms(problemsOf(overview, "worker", id)),
     facts({
-      State: state(word(member?.role) === "removed" ? "removed" : word(worker.status)),
+      State: state(word(member?.role) === "removed" ? "removed" : statusOf(worker)),
       Address: member?.address,
       "Features and labels": worker.features?.join(", "),
       "Counted resources": worker.counted?.map(({ name, count }) => `${name} ${taken(name)} of ${count}`).join(", "),

@@ -49,3 +49,25 @@ fn why_a_task_failed_is_kept_with_its_end() {
     let tail = task(&node, &["logs", "--tail", "2", "bad"]);
     assert_eq!((text(&tail.stdout).as_str(), text(&tail.stderr).as_str()), ("", "5\nno such table: users\n"));
 }
+
+#[test]
+fn a_stopped_worker_is_not_shown_as_drained() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap", "--role", "server"]);
+    let options = ["--role", "worker", "--keep-tasks", "--join", &server.address];
+    let mut worker = Running::member(dir.path(), "n2", "127.0.0.1:0", &options);
+    let workers = |output| text(&run(&["worker", "list", "--endpoints", &server.address, "-o", output]).stdout);
+    assert!(task(&server, &["submit", "--name", "kept", "--", "sleep", "600"]).status.success());
+    until("it runs", || status(&server, "kept")["phase"] == "running");
+    worker.signal("-TERM");
+    assert!(worker.child.wait().unwrap().success());
+    assert!(workers("table").contains(" stopping"), "{}", workers("table"));
+    assert!(workers("json").contains("draining"));
+    assert!(task(&server, &["submit", "--name", "waits", "--", "true"]).status.success());
+    let why = text(&task(&server, &["why", "waits"]).stdout);
+    assert!(why.contains("start the node of worker 2 again"), "{why}");
+
+    let _worker = Running::member(dir.path(), "n2", "127.0.0.1:0", &options);
+    assert!(task(&server, &["stop", "kept"]).status.success());
+    until("it has ended", || status(&server, "kept")["phase"] != "running");
+}

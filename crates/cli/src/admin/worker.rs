@@ -206,12 +206,21 @@ async fn declare_dead(client: &Client, id: NodeId, is_confirmed: bool, output: O
 fn table_row(listed @ (worker, _): &Listed) -> Vec<String> {
     let mut row = worker_row(listed);
     let is_offline = worker.status() == WorkerStatus::Offline;
+    row[3] = shown_status(worker).into();
     row[3] += if is_offline && worker.drain_wanted { ", drained" } else { "" };
     row[3] += if !is_offline && worker.is_disk_full { ", disk full" } else { "" };
     row[3] += if is_suspect(worker) { ", not answering" } else { "" };
     row.insert(1, cairn_jobs::worker::name(worker).unwrap_or("-").into());
     row.push(counted_text(worker));
     row
+}
+
+/// The status in a table. A worker also drains by itself while its node shuts down, or has stopped with `--keep-tasks`.
+pub(super) fn shown_status(worker: &Worker) -> &'static str {
+    match worker.status() {
+        WorkerStatus::Draining if !worker.drain_wanted => "stopping",
+        status => status_name(status),
+    }
 }
 
 fn is_suspect(worker: &Worker) -> bool {

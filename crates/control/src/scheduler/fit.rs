@@ -219,6 +219,7 @@ impl Obstacle {
             None => {}
         }
         match self {
+            Self::Unfit(Unfit::Draining) if !row.drain_wanted => format!("start the node of worker {worker} again"),
             Self::Unfit(unfit) => unfit.help(worker),
             Self::Named(_) => "name another worker, or none".into(),
             Self::Constraint(_) => "change the constraint; for the workers' labels see: cairn worker list".into(),

@@ -8,7 +8,7 @@ use cairn_model::rules::scheduling::title;
 use super::Sort;
 use super::frame::{Frame, Used};
 use crate::admin::status;
-use crate::admin::worker::status_name;
+use crate::admin::worker::shown_status;
 use crate::output::columns;
 use crate::units::bytes_text;
 
@@ -96,7 +96,7 @@ fn worker_row(frame: &Frame, worker: &Worker) -> Vec<String> {
     let [cpu, memory] = used_cells(frame.used_by(worker.id));
     vec![
         title(worker),
-        status_name(worker.status()).into(),
+        shown_status(worker).into(),
         format!("{}m of {}m", reserved.cpu_milli, has.cpu_milli),
         cpu,
         format!("{} of {}", bytes_text(reserved.memory_bytes), bytes_text(has.memory_bytes)),
