@@ -130,13 +130,14 @@ pub(super) async fn remove(client: &Client, id: NodeId, output: Output) -> Resul
     let mut stranded = super::volume::on_worker(client, id).await.unwrap_or_default();
     stranded.extend(super::volume::of_services_on(client, id).await.unwrap_or_default());
     let held = super::worker::held_tasks(client, id).await.unwrap_or_default();
+    let worker = if stranded.is_empty() { String::new() } else { super::worker::title(client, id.0).await };
     client.remove_member(id).await?;
     if !held.is_empty() {
         tell!("warning: these tasks may still run there, and wait for their `disconnect`: {}", held.join(", "));
         tell!("once that machine is off, end the wait with: cairn worker declare-dead {id}");
     }
     for (vm, volume) in &stranded {
-        tell!("warning: the volume {volume} is on worker {id}; {vm} cannot start until a worker has it");
+        tell!("warning: the volume {volume} is on worker {worker}; {vm} cannot start until a worker has it");
     }
     if !stranded.is_empty() {
         tell!("to bring them back, run `cairn reset` on that node's data directory, and start it with --join");

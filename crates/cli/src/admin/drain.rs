@@ -194,7 +194,7 @@ async fn move_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
     for (name, _) in super::volume::on_worker(client, id).await? {
         check_draining(client, id, || format!("the volume of {name}")).await?;
         match vm::orders::move_volume(client, &name, 0, false).await {
-            Ok(home) => tell!("the volume of {name} is on worker {home}"),
+            Ok(home) => tell!("the volume of {name} is on worker {}", title(client, home).await),
             Err(failure) => {
                 tell!("{failure}");
                 left.push(name);
@@ -204,8 +204,9 @@ async fn move_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
     match left.is_empty() {
         true => Ok(()),
         false => Err(Failure::Refused(format!(
-            "worker {id} is draining, and keeps the volumes of {}; its VMs are powered off until they are moved, \
+            "worker {} is draining, and keeps the volumes of {}; its VMs are powered off until they are moved, \
              or until: cairn worker resume {id}",
+            title(client, id.0).await,
             left.join(", ")
         ))),
     }

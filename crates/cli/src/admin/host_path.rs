@@ -55,8 +55,9 @@ impl PathOfWorker {
             Access::Read => ("read", ""),
             Access::Write => ("read and write", ""),
         };
+        let title = super::worker::title(client, worker).await;
         let words =
-            format!("containers of namespace {} may {verb} {} on worker {worker}{rest}", path.namespace, path.path);
+            format!("containers of namespace {} may {verb} {} on worker {title}{rest}", path.namespace, path.path);
         output::told(output, &document(&path), &[&path.path], format_args!("{words}"));
         if access != Access::None {
             warn(client, worker, &path).await?;
@@ -78,7 +79,7 @@ async fn warn(client: &Client, id: u64, path: &HostPath) -> Result<(), Failure> 
             tell!(
                 "warning: worker {} allows it too, so a job may move between them. Unless they share these files, give the \
                  job the key `worker`",
-                worker.id
+                cairn_model::rules::scheduling::title(&worker)
             );
         }
     }

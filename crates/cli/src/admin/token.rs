@@ -108,7 +108,10 @@ impl TokenCommand {
             Self::Revoke { id, worker } => {
                 let worker = super::worker::optional_id(&client, worker).await?;
                 let (change, what) = match (worker, id.unwrap_or_default()) {
-                    (Some(worker), _) => (Change::RevokeWorker(worker.0), format!("the credential of worker {worker}")),
+                    (Some(worker), _) => {
+                        let title = super::worker::title(&client, worker.0).await;
+                        (Change::RevokeWorker(worker.0), format!("the credential of worker {title}"))
+                    }
                     (None, id) => (Change::RevokeToken(id), format!("token {id}")),
                 };
                 client.change_access(change).await?;

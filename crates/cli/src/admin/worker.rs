@@ -137,6 +137,8 @@ pub(crate) type Titles<'a> = &'a dyn Fn(u64) -> String;
 
 /// Formats workers' ids for a column. Only a table for people has their names.
 pub(crate) async fn titles(client: &Client, output: Output) -> impl Fn(u64) -> String + use<> {
+    // The command's own request reports an outage, and should not have to wait long for this one.
+    let client = client.with_timeout(client.timeout().min(std::time::Duration::from_secs(2)));
     let workers = if output == Output::Table { client.list_workers().await.unwrap_or_default() } else { Vec::new() };
     move |id| workers.iter().find(|it| it.id == id).map_or(id.to_string(), scheduling::title)
 }
@@ -177,13 +179,16 @@ pub(super) async fn held_tasks(client: &Client, id: NodeId) -> Result<Vec<String
 }
 
 async fn declare_dead(client: &Client, id: NodeId, is_confirmed: bool, output: Output) -> Result<(), Failure> {
+    let worker = title(client, id.0).await;
     if !is_confirmed {
         let tasks = held_tasks(client, id).await?;
         if tasks.is_empty() {
-            return Err(Failure::Refused(format!("no task that you may view has `disconnect` and is on worker {id}")));
+            return Err(Failure::Refused(format!(
+                "no task that you may view has `disconnect` and is on worker {worker}"
+            )));
         }
         return Err(Failure::Refused(format!(
-            "these tasks may still run on worker {id}: {}. If its machine is only cut off from the cluster, they will run \
+            "these tasks may still run on worker {worker}: {}. If its machine is only cut off from the cluster, they will run \
              twice at the same time. Make sure that the machine is off, and repeat the command with --yes",
             tasks.join(", ")
         )));
@@ -197,7 +202,7 @@ async fn declare_dead(client: &Client, id: NodeId, is_confirmed: bool, output: O
         output,
         &json!({ "id": id.0, "ended_attempts": ended }),
         &[id.to_string(), ended.to_string()],
-        format_args!("worker {id} is declared dead; attempts ended: {ended}"),
+        format_args!("worker {worker} is declared dead; attempts ended: {ended}"),
     );
     Ok(())
 }
@@ -253,7 +258,8 @@ impl WorkerCommand {
                 let (Worker { id, .. }, member) = find(&client, worker).await?;
                 if keeps_state(member.as_ref()) {
                     return Err(Failure::Refused(format!(
-                        "worker {id} is a server too; to remove both: cairn cluster remove {id}"
+                        "worker {} is a server too; to remove both: cairn cluster remove {id}",
+                        title(&client, id).await
                     )));
                 }
                 return super::cluster::remove(&client, NodeId(id), connection.output).await;
@@ -272,7 +278,7 @@ impl WorkerCommand {
         let (id, status) = (set.0, status_name(set.1));
         let worker = title(&client, id.0).await;
         if client.list_workers().await?.iter().any(|it| it.id == id.0 && it.status() == WorkerStatus::Offline) {
-            tell!("worker {id} is offline now; this takes effect when it is back");
+            tell!("worker {worker} is offline now; this takes effect when it is back");
         }
         let document = json!({ "id": id.0, "status": status });
         output::told(

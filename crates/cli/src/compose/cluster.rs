@@ -141,7 +141,7 @@ impl Cluster {
                 Some((_, volume)) => {
                     return Err(Failure::Refused(format!(
                         "worker {} has not reported what the volume of {} has; see: cairn volume list",
-                        volume.home,
+                        crate::admin::worker::title(&self.client, volume.home).await,
                         volume.owner()
                     )));
                 }

@@ -264,7 +264,10 @@ impl VmCommand {
                 let is_offline = client.list_workers().await?.iter().any(is_offline);
                 client.stop_job(vm, true).await?;
                 let words = match wait_until_off(&client, vm).await? {
-                    true if is_offline => format!("{vm} is removed; worker {home} deletes its disk when it is back"),
+                    true if is_offline => {
+                        let worker = crate::admin::worker::title(&client, home).await;
+                        format!("{vm} is removed; worker {worker} deletes its disk when it is back")
+                    }
                     true => format!("{vm} is removed; its worker deletes its disk"),
                     false => format!("{vm} will be removed, with its disk, when its worker is back"),
                 };

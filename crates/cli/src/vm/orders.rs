@@ -13,7 +13,8 @@ use serde_json::json;
 
 use super::POLL_INTERVAL;
 use super::status::Seen;
-use crate::{Connection, Failure, output};
+use crate::admin::worker::{Titles, title, titles};
+use crate::{Connection, Failure, Output, output};
 
 /// Polls after which a slow order says what it waits for: about five seconds.
 const QUIET_POLLS: u32 = 50;
@@ -26,6 +27,7 @@ pub(super) fn order(verb: Verb) -> VolumeOrder {
 pub(crate) async fn execute(client: &Client, vm: &str, order: VolumeOrder) -> Result<(), Failure> {
     let id = cairn_sys::client_io(None)?.rng.stream("order").bits().max(1);
     let (mut bar, mut polls, mut told) = (Bar::start(), 0, String::new());
+    let title = titles(client, Output::Table).await;
     let watch = |volume: &Volume| {
         let progress = volume.orders.first().and_then(|order| order.progress.as_ref());
         if let Some(progress) = progress.filter(|progress| progress.total_bytes > 0) {
@@ -33,7 +35,7 @@ pub(crate) async fn execute(client: &Client, vm: &str, order: VolumeOrder) -> Re
         }
         polls += 1;
         let is_copying = progress.is_some_and(|progress| progress.total_bytes > 0 && progress.trouble.is_empty());
-        let waits = pending(volume).unwrap_or_default();
+        let waits = pending(volume, &title).unwrap_or_default();
         if polls > QUIET_POLLS && !is_copying && waits != told {
             bar.clear();
             tell!("{}", output::printable(format!("{vm}: {waits}").as_bytes()));
@@ -58,23 +60,23 @@ pub(crate) async fn await_suspend(client: &Client, vm: &str) -> Result<(), Failu
 }
 
 /// What the first order of a volume waits for.
-pub(crate) fn pending(volume: &Volume) -> Option<String> {
+pub(crate) fn pending(volume: &Volume, title: Titles<'_>) -> Option<String> {
     let order = volume.orders.first()?;
     let progress = order.progress.clone().unwrap_or_default();
     let trouble =
         if progress.trouble.is_empty() { String::new() } else { format!("; retrying after: {}", progress.trouble) };
     Some(match order.verb() {
         Verb::Move if volume.attempt > 0 && volume.place.is_some() => {
-            format!("stopping, to move to worker {}", order.to)
+            format!("stopping, to move to worker {}", title(order.to))
         }
-        Verb::Move if volume.attempt > 0 => format!("powering off, to move to worker {}", order.to),
+        Verb::Move if volume.attempt > 0 => format!("powering off, to move to worker {}", title(order.to)),
         Verb::Move if volume.is_outgoing() => {
             // Before format 8 the total is lost when the target restarts.
             let percent =
                 (u128::from(progress.done_bytes) * 100).checked_div(progress.total_bytes.into()).unwrap_or(0).min(100);
-            format!("worker {} is copying the volume: {percent} %{trouble}", order.to)
+            format!("worker {} is copying the volume: {percent} %{trouble}", title(order.to))
         }
-        _ => format!("worker {} has yet to {}{trouble}", volume.home, order.describe()),
+        _ => format!("worker {} has yet to {}{trouble}", title(volume.home), order.describe()),
     })
 }
 
@@ -97,7 +99,7 @@ pub(crate) async fn move_or_cancel(
             home
         }
     };
-    let worker = crate::admin::worker::title(client, home).await;
+    let worker = title(client, home).await;
     let words = format_args!("the volume of {owner} {} on worker {worker}", if cancels { "stays" } else { "is" });
     output::told(connection.output, &json!({ "name": owner, "home": home }), &[owner, &home.to_string()], words);
     Ok(())
@@ -168,6 +170,7 @@ async fn await_linked(client: &Client, owner: &str, home: u64) -> Result<(), Fai
     }
     match client.get_volume(owner).await?.map(|volume| destination(&volume)) {
         Some(other) if other != home && !own.sharers.is_empty() => {
+            let other = title(client, other).await;
             Err(Failure::Refused(format!("another command has sent the volume of {owner} to worker {other}")))
         }
         _ => Ok(()),

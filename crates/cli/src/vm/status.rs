@@ -180,7 +180,7 @@ pub(super) async fn status(connection: &Connection, client: &Client, seen: &Seen
     if let Some(status) = seen.hypervisor().filter(|status| status.state() == State::Paused) {
         why.clone_from(&status.cause);
     }
-    why = seen.reply.volume.as_ref().and_then(orders::pending).unwrap_or(why);
+    why = seen.reply.volume.as_ref().and_then(|volume| orders::pending(volume, &title)).unwrap_or(why);
     let exits = seen.reply.instances.iter().flat_map(|task| &task.attempts).filter(|attempt| attempt.exit.is_some());
     let last_failure = exits.max_by_key(|attempt| attempt.token).and_then(|attempt| {
         let exit = attempt.exit.as_ref().filter(|exit| !exit.message.is_empty() && !why.contains(&exit.message))?;

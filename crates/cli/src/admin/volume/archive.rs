@@ -21,13 +21,14 @@ use cairn_model::rules::route::options_of;
 use cairn_model::rules::service::{instance_of, volume_names};
 use cairn_model::rules::task::{TREES, is_ended, name};
 use cairn_model::rules::volume::{name_prefix, sharing, tree};
-use cairn_model::rules::{format, namespace};
+use cairn_model::rules::{format, namespace, scheduling};
 use cairn_model::transfer::checksum;
 use cairn_sdk::client::{Client, ClientError};
 use cairn_sys::terminal::progress::Bar;
 
+use crate::admin::worker::{Titles, title, titles};
 use crate::vm::archive::download;
-use crate::{Failure, job};
+use crate::{Failure, Output, job};
 
 /// How long a worker may take to list, or to finish, a volume with millions of files.
 const TREE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -44,6 +45,7 @@ async fn settled(client: &Client, owner: &str) -> Result<Option<Volume>, Failure
             None => return Ok(volume),
             Some(_) if polls < POLLS_MAX => polls += 1,
             Some((home, order)) => {
+                let home = title(client, home).await;
                 return Err(Failure::Refused(format!("{owner}: worker {home} has yet to {}", order.describe())));
             }
         }
@@ -52,13 +54,14 @@ async fn settled(client: &Client, owner: &str) -> Result<Option<Volume>, Failure
 }
 
 /// Why an instance's volume must be left alone, if it may be in use.
-fn in_use(owner: &str, reply: &GetJobReply, volume: Option<&Volume>) -> Option<String> {
+fn in_use(owner: &str, reply: &GetJobReply, volume: Option<&Volume>, title: Titles<'_>) -> Option<String> {
     let job = instance_of(owner).map_or(owner, |(job, _)| job);
     let is_silent = |task: &&Task| name(task) == owner && task.instance.as_ref().is_some_and(|it| it.silent);
     if let Some(attempt) = reply.instances.iter().filter(is_silent).find_map(cairn_model::rules::task::current) {
         let worker = attempt.worker;
         return Some(format!(
-            "{owner} may still run on worker {worker}, which is unreachable; if that is gone for good: cairn cluster remove {worker}"
+            "{owner} may still run on worker {}, which is unreachable; if that is gone for good: cairn cluster remove {worker}",
+            title(worker)
         ));
     }
     if reply.instances.iter().any(|task| name(task) == owner && !is_ended(task)) {
@@ -93,8 +96,12 @@ async fn job_of(client: &Client, owner: &str) -> Result<GetJobReply, Failure> {
 fn check_worker(workers: &[Worker], id: u64) -> Result<(), String> {
     match workers.iter().find(|worker| worker.id == id) {
         None => Err(format!("there is no worker {id}; see: cairn worker list")),
-        Some(worker) if worker.status() == WorkerStatus::Offline => Err(format!("worker {id} is offline")),
-        Some(worker) if worker.understands < TREES => Err(format!("worker {id} must be upgraded for this")),
+        Some(worker) if worker.status() == WorkerStatus::Offline => {
+            Err(format!("worker {} is offline", scheduling::title(worker)))
+        }
+        Some(worker) if worker.understands < TREES => {
+            Err(format!("worker {} must be upgraded for this", scheduling::title(worker)))
+        }
         Some(_) => Ok(()),
     }
 }
@@ -104,7 +111,8 @@ pub(super) async fn export(client: &Client, owner: &str, path: &Path) -> Result<
     let refuse = |why: String| Failure::Refused(format!("the volume of {owner} cannot be exported: {why}"));
     let volume = settled(client, owner).await?.filter(|volume| volume.is_made);
     let volume = volume.ok_or_else(|| refuse("it has none; see: cairn volume list".into()))?;
-    if let Some(why) = in_use(owner, &job_of(client, owner).await?, Some(&volume)) {
+    let title = titles(client, Output::Table).await;
+    if let Some(why) = in_use(owner, &job_of(client, owner).await?, Some(&volume), &title) {
         return Err(refuse(format!("{why}. To back it up while it runs, give its job the key `backup`")));
     }
     check_worker(&client.list_workers().await?, volume.home).map_err(refuse)?;
@@ -116,16 +124,16 @@ pub(super) async fn export(client: &Client, owner: &str, path: &Path) -> Result<
     let VolumeContents { manifest, files } = described.map_err(|error| {
         refuse(match error {
             ClientError::Rejected(Reject::Auth(_)) => format!("{error}; an export needs deploy in its namespace"),
-            error => format!("worker {worker}: {error}"),
+            error => format!("worker {}: {error}", title(worker)),
         })
     })?;
     let manifest = manifest.filter(|manifest| manifest.generation >= volume.generation);
     let manifest =
-        manifest.ok_or_else(|| refuse(format!("worker {worker} has a stale copy; see: cairn volume list")))?;
+        manifest.ok_or_else(|| refuse(format!("worker {} has a stale copy; see: cairn volume list", title(worker))))?;
     let [index, stream] = <[_; 2]>::try_from(files)
         .ok()
         .filter(|[it, _]| tree::is_index(&it.name) && it.bytes <= TREE_BYTES_MAX)
-        .ok_or_else(|| refuse(format!("worker {worker} has no directories of that name")))?;
+        .ok_or_else(|| refuse(format!("worker {} has no directories of that name", title(worker))))?;
     let request = |file: &str| ReadVolume {
         worker,
         name: name.clone(),
@@ -230,9 +238,10 @@ pub(crate) async fn import(
     if client.is_before(format::MOVES).await? {
         return Err(refuse(format!("this needs format {} of the state: upgrade all members", format::MOVES)));
     }
+    let title = titles(client, Output::Table).await;
     let check = async || {
         let (old, reply) = (settled(client, owner).await?, job_of(client, owner).await?);
-        match (in_use(owner, &reply, old.as_ref()), &old) {
+        match (in_use(owner, &reply, old.as_ref(), &title), &old) {
             (Some(why), _) => Err(refuse(why)),
             (None, Some(old)) if !replaces => {
                 Err(refuse(format!("{owner} has the volume {}; to delete that, add --replace", old.name)))
@@ -245,7 +254,7 @@ pub(crate) async fn import(
     // An older worker would not report the names, by which a project finds its directories.
     let is_old = |it: &Worker| it.id == worker && it.understands < cairn_model::rules::task::PROJECTS;
     if matches!(input, Input::Directories(_)) && client.list_workers().await?.iter().any(is_old) {
-        return Err(refuse(format!("worker {worker} must be upgraded for this")));
+        return Err(refuse(format!("worker {} must be upgraded for this", title(worker))));
     }
     let mut manifest = Manifest { generation: 1, ..Manifest::default() };
     let contents = match input {
@@ -270,12 +279,12 @@ pub(crate) async fn import(
     client.write_volume(WriteVolume { worker, name: name.clone(), step: Some(begin) }).await.map_err(|error| {
         refuse(match error {
             ClientError::Rejected(Reject::Auth(_)) => format!("{error}; an import needs the role root"),
-            error => format!("worker {worker}: {error}"),
+            error => format!("worker {}: {error}", title(worker)),
         })
     })?;
     let left = format!("to remove what has arrived: cairn volume discard {name} --worker {worker}");
     let copy = upload(client, (worker, &name), &contents, manifest).await;
-    let copy = copy.map_err(|failure| refuse(format!("worker {worker}: {failure}; {left}")))?;
+    let copy = copy.map_err(|failure| refuse(format!("worker {}: {failure}; {left}", title(worker))))?;
     let adopt = async {
         if let (Some(old), _) = check().await? {
             client.delete_volume(&old.name, false).await?;
@@ -285,7 +294,7 @@ pub(crate) async fn import(
     };
     let adopted = adopt.await;
     adopted.inspect_err(|_| {
-        tell!("the data is on worker {worker}; to use it: cairn volume adopt {name} --worker {worker}")
+        tell!("the data is on worker {}; to use it: cairn volume adopt {name} --worker {worker}", title(worker))
     })?;
     Ok(worker)
 }

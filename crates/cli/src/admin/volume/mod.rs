@@ -16,7 +16,7 @@ use cairn_sdk::client::{Client, ClientError};
 use clap::Subcommand;
 use serde_json::json;
 
-use super::worker::{id_of, optional_id, titles};
+use super::worker::{Titles, id_of, optional_id, titles};
 use crate::units::bytes_text;
 use crate::vm::orders;
 use crate::{Connection, Failure, Output, output};
@@ -120,9 +120,9 @@ pub enum VolumeCommand {
 }
 
 /// What an order or a drain is doing with the volume, in the line of its home.
-fn pending(row: &Row<'_>) -> Option<String> {
+fn pending(row: &Row<'_>, title: Titles<'_>) -> Option<String> {
     let volume = row.volume.filter(|volume| volume.home == row.worker)?;
-    orders::pending(volume).or_else(|| super::drain::departure(volume))
+    orders::pending(volume, title).or_else(|| super::drain::departure(volume))
 }
 
 impl VolumeCommand {
@@ -289,7 +289,7 @@ async fn list(client: &Client, output: Output, rows: &[Row<'_>]) {
                 "generation": generation(row),
                 "state": row.state(),
                 "used_bytes": row.used_bytes(),
-                "pending": pending(row),
+                "pending": pending(row, &|id| id.to_string()),
                 "backed_up_ms": row.backed_up_ms(),
             })
         };
@@ -312,7 +312,9 @@ async fn list(client: &Client, output: Output, rows: &[Row<'_>]) {
     };
     let head = ["VOLUME", "OWNER", "WORKER", "GENERATION", "STATE", "USED", "LAST BACKUP"];
     output::table(output, &head, &rows.iter().map(one).collect::<Vec<_>>());
-    for (row, text) in rows.iter().filter_map(|row| Some((row, pending(row)?))).filter(|_| output == Output::Table) {
+    for (row, text) in
+        rows.iter().filter_map(|row| Some((row, pending(row, &title)?))).filter(|_| output == Output::Table)
+    {
         say!("{}", output::printable(format!("{}: {text}", row.name).as_bytes()));
     }
 }
