@@ -109,7 +109,7 @@ def run(steps: list[Step], programs: Path) -> list[str]:
         done = subprocess.run(
             ["timeout", "--signal=KILL", "300", *shell],
             cwd=directory,
-            env={"PATH": path, "HOME": directory, "TZ": "UTC"},
+            env={"PATH": path, "HOME": directory, "TZ": "UTC", "REPOSITORY": str(REPOSITORY)},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
