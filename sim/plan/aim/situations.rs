@@ -91,6 +91,9 @@ pub(super) const AIMS: &[(&str, Aim)] = &[
     }),
     ("a-leader-that-has-missed-its-fall", |rng, plan| {
         look_closely(plan);
+        if rng.chance(400) {
+            return cut_off_with_a_follower(rng, plan);
+        }
         for _ in 0..2 {
             let span = plan.election_timeout * rng.range(2, 5) as u32;
             add(rng, plan, 9_000, Fault::PauseLeader { span });
@@ -782,6 +785,26 @@ fn look_closely(plan: &mut Plan) {
     (plan.readers, plan.readers_pause) = (1, Duration::from_millis(60));
     (plan.clients, plan.pause) = (plan.clients.max(3), Duration::from_millis(300));
     (plan.keys, plan.operations) = (plan.keys.min(2), plan.operations.max(40));
+}
+
+/// Cuts the leader off together with one of four other members, which is a voter or a learner. The two are no quorum, so
+/// the leader must not confirm that member's reads.
+fn cut_off_with_a_follower(rng: &mut RngStream, plan: &mut Plan) {
+    const LEADER: Place = 0;
+    const FOLLOWER: Place = 4;
+    run_elsewhere(plan);
+    (plan.nodes, plan.voters_max, plan.lease_reads) = (5, *rng.pick(&[3, 5]), false);
+    // With its longer timeout, the leader steps down only after its successor has written.
+    (plan.election_timeout, plan.patient) = (ELECTION_TIMEOUT_MIN, 1 << LEADER);
+    (plan.clients, plan.pause, plan.keys) = (16, Duration::from_millis(1_200), 1);
+    let mut at = Duration::from_secs(3);
+    for _ in 0..3 {
+        plan.faults.push((at, Fault::Transfer { to: LEADER }));
+        at += millis(rng, 2_000, 4_000);
+        let span = millis(rng, 3_000, 5_000);
+        plan.faults.push((at, Fault::Cut { links: Links::Halves { these: 1 << LEADER | 1 << FOLLOWER }, span }));
+        at += span + Duration::from_millis(2_500);
+    }
 }
 
 /// Sets up lease reads on three members with the maximum allowed clock drift. Each round transfers leadership to the
