@@ -248,12 +248,12 @@ pub struct Start {
     /// Operations in a transaction that a client sends to this member, from 1 to 10000 [default: 128]
     #[arg(long, help_heading = STORAGE, value_parser = whole::<usize>("number of operations", 1..=TXN_OPERATIONS_CEILING as u64))]
     max_txn_ops: Option<usize>,
-    /// History of keys to keep: all, a number of revisions such as 10000, or a duration such as 24h. Unless this is
-    /// given, Cairn's own keys can cause a compaction [default: all]
+    /// History of keys to keep: all, a number of revisions such as 10000, or a duration such as 24h [default: all,
+    /// unless actors and services have written most of it]
     ///
-    /// Older versions are compacted automatically. The leader's value counts: give it to all members, at each start.
-    /// By default all is kept, except that a history mostly of actors' saves and services' addresses is compacted before
-    /// it fills the quota. A cluster that was founded before format 8 keeps that, too.
+    /// The leader's value counts: give it to all members, at each start. Without this option, a history that consists
+    /// mostly of actors' saves and services' addresses is compacted before it fills the quota. That does not happen in a
+    /// cluster that was founded before format 8.
     #[arg(long, help_heading = STORAGE, value_parser = history)]
     history: Option<History>,
     /// Time between progress notifications of an idle watch, at least 100ms [default: 10m]
