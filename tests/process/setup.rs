@@ -28,6 +28,9 @@ fn a_later_machine_gets_the_same_credentials_and_no_key_of_another() {
     assert!(read("s2/cairn.toml").contains(r#"join = ["s1:7400", "s2:7400"]"#));
     assert!(cairn(dir, 0, "context status").contains("s1:7400,s2:7400"));
 
+    assert!(read("s2/cairn.toml").contains(r#"name = "s2""#));
+    assert_eq!(fs::metadata(dir.join(SECRETS)).unwrap().permissions().mode() & 0o077, 0);
+
     let mut names = Vec::new();
     for file in fs::read_dir(dir.join(SECRETS).join("s2")).unwrap().map(Result::unwrap) {
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o077, 0, "{file:?}");
@@ -69,4 +72,63 @@ fn a_refused_setup_writes_nothing() {
         assert!(cairn(dir, status, line).contains(why), "{line}");
         assert!(!dir.join(".cairn").exists(), "{line}");
     }
+}
+
+#[test]
+fn a_lost_secret_is_not_invented_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, secrets) = (dir.path(), dir.path().join(SECRETS));
+    cairn(dir, 0, "setup s1");
+    for name in ["token", "sealing-key", "ca.pem", "s1.key"] {
+        let (original, copy) = (secrets.join(name), secrets.join("s1").join(name));
+        let real = fs::read(&copy).unwrap();
+        fs::write(&original, "").unwrap();
+        assert!(cairn(dir, 1, "setup s1").contains(copy.to_str().unwrap()));
+        fs::remove_file(&original).unwrap();
+        assert!(cairn(dir, 1, "setup s2").contains(copy.to_str().unwrap()));
+        assert!(!original.exists() && fs::read(&copy).unwrap() == real, "{name}");
+        fs::copy(&copy, &original).unwrap();
+    }
+    fs::write(secrets.join("s1/cairn.toml"), "lables = []").unwrap();
+    assert!(cairn(dir, 1, "setup s1").contains("lables"));
+}
+
+#[test]
+fn every_folder_follows_a_rotation_also_in_a_moved_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    cairn(dir, 0, "setup s1 s2");
+    assert!(!cairn(dir, 0, "setup s3").contains("has changed"));
+    fs::rename(dir.join(SECRETS), dir.join("safe")).unwrap();
+    fs::rename(dir.join("safe/s3"), dir.join("safe/s3.bak")).unwrap();
+    let token = "0123456789abcdef".repeat(4);
+    fs::write(dir.join("safe/token"), &token).unwrap();
+    let said = cairn(dir, 0, "setup s1 --dir safe");
+    assert!(said.contains("s2 needs those files") && said.contains("has the machines s1, s2\n"), "{said}");
+    assert_eq!(fs::read_to_string(dir.join("safe/s2/token")).unwrap(), token);
+    assert!(cairn(dir, 0, "context status").contains("/safe/token"));
+}
+
+#[test]
+fn failed_or_partial_changes_of_the_backups_change_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    // This stands in for restic and a bucket that has a repository, and takes one key.
+    let script = r#"printf '#!/bin/sh\n[ "$AWS_ACCESS_KEY_ID" = right ]\n' > restic; chmod +x restic"#;
+    assert!(Command::new("sh").args(["-c", script]).current_dir(dir).status().unwrap().success());
+    let setup = |key: &str, line: &str| {
+        let mut command = node();
+        command.args(line.split(' ')).env("HOME", dir).env("XDG_CONFIG_HOME", dir).env("PATH", dir);
+        command.env("AWS_ACCESS_KEY_ID", key).output().unwrap()
+    };
+    let stored = || ["restic.env", "repository"].map(|name| fs::read_to_string(dir.join(SECRETS).join(name)).unwrap());
+    assert!(!setup("wrong", "setup s1 --backup-to s3:http://127.0.0.1:1/a").status.success());
+    assert!(setup("right", "setup s1 --backup-to s3:http://127.0.0.1:1/a").status.success());
+    let before = stored();
+    assert!(!setup("wrong", "setup s1 --backup-to s3:http://127.0.0.1:1/a").status.success());
+    let other = setup("right", "setup w1 --backup-to s3:http://127.0.0.1:1/b");
+    assert!(text(&other.stderr).contains("give another --name"), "{other:?}");
+    assert_eq!(stored(), before);
+    assert!(setup("right", "setup s1 --backup-to s3:http://127.0.0.1:1/b").status.success());
+    assert_ne!(stored(), before);
 }

@@ -168,13 +168,14 @@ impl Stored {
 /// Fails if the context with this name belongs to another cluster than the one with this authority.
 pub fn check_free(name: &str, authority: &Path) -> Result<(), Fault> {
     let Some(taken) = Stored::load()?.context.remove(name) else { return Ok(()) };
-    let own = authority.canonicalize().ok();
-    let other = taken.tls_ca.and_then(|path| Path::new(&path).canonicalize().ok());
-    if own.is_some() && other == own {
-        return Ok(());
+    let other = taken.tls_ca.map(PathBuf::from);
+    if let (Some(other), Ok(own)) = (&other, cairn_sys::read_text(authority)) {
+        // The directory may have been copied, or moved.
+        if !other.exists() || cairn_sys::read_text(other).is_ok_and(|text| text == own) {
+            return Ok(());
+        }
     }
-    let mut text =
-        format!("the context {name} is for another cluster or directory. For a new cluster, give another --name");
+    let mut text = format!("the context {name} is for another cluster. For a new cluster, give another --name");
     if let Some(dir) = other.as_deref().and_then(Path::parent) {
         text += &format!(". To add a machine to that one, give --dir {}", dir.display());
     }
@@ -192,7 +193,8 @@ pub fn store(name: &str, endpoints: &str, authority: &Path, token: &Path) -> Res
     let options = stored.context.entry(name.into()).or_default();
     options.endpoints = Some(endpoints.into());
     options.tls_ca = path(authority)?;
-    if options.token_file.is_none() && options.user.is_none() {
+    let has_token = options.token_file.as_ref().is_some_and(|file| Path::new(file).exists());
+    if !has_token && options.user.is_none() {
         options.token_file = path(token)?;
     }
     stored.store()?;

@@ -49,6 +49,12 @@ pub fn make_dir(path: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(path)
 }
 
+/// Creates a directory and any missing parents, for their owner alone. An existing directory keeps its mode.
+pub fn make_private_dir(path: &Path) -> std::io::Result<()> {
+    use std::os::unix::fs::DirBuilderExt as _;
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
 /// The names in a directory, without those that are not UTF-8.
 pub fn list_dir(path: &Path) -> std::io::Result<Vec<String>> {
     let mut names = Vec::new();

@@ -1,0 +1,250 @@
+//! The directory in which `cairn setup` keeps a cluster's files.
+//!
+//! The files at its top are the originals, as `cairn credentials` makes them. Each machine's folder has copies, which every
+//! run writes again, so that they follow a rotation. Those folders are also the list of the machines.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use cairn_cli::{say, tell};
+use cairn_drivers::storage::repository::Repository;
+use cairn_drivers::storage::sealing::AgeKeys;
+use cairn_drivers::storage::user_files;
+use cairn_model::error::{Context, Fault};
+use cairn_sys::access::read;
+
+use crate::cli::node::config::Config;
+use crate::cli::node::credentials::{CERTIFICATE_DAYS, Directory, check_host, random_secret};
+
+const PORT: u16 = 7400;
+const CONFIGURATION: &str = "cairn.toml";
+/// The file with the address of the backups' repository.
+const REPOSITORY: &str = "repository";
+const HEADER: &str = "\
+# `cairn start --help` describes each key, and you can add and change keys. `cairn setup` updates only `join`
+# and the keys for backups. It then drops your comments.
+";
+const RESTIC_ENV: &str = "restic.env";
+const BACKUP_KEY: &str = "backup.key";
+/// The variables of restic for S3, B2, Azure, Swift and a REST server begin like this.
+const STORAGE_VARIABLES: [&str; 5] = ["AWS_", "B2_", "AZURE_", "OS_", "RESTIC_REST_"];
+
+/// Checks the host of a machine, which becomes the name of its folder.
+pub(super) fn check_machine(host: &str) -> Result<(), Fault> {
+    check_host(host)?;
+    let last_label = host.rsplit('.').next().unwrap_or_default();
+    if host.parse::<IpAddr>().is_err() && last_label.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(Fault::new(format!("{host:?} is neither an IP address nor a host name")));
+    }
+    let is_reserved = [REPOSITORY, RESTIC_ENV, "backup", "backup-password", "sealing-key"].contains(&host);
+    if is_reserved || host.ends_with(".pem") || host.ends_with(".key") {
+        return Err(Fault::new(format!("{host:?} is the name of a file beside the machines' folders; use an address")));
+    }
+    Ok(())
+}
+
+/// The directory, which need not exist yet.
+pub(super) struct Secrets<'a> {
+    dir: &'a Path,
+}
+
+impl<'a> Secrets<'a> {
+    pub(super) fn new(dir: &'a Path) -> Self {
+        Self { dir }
+    }
+
+    pub(super) fn at(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    /// The hosts that have a folder. A renamed copy of a folder has no certificate of its name, and is none.
+    pub(super) fn machines(&self) -> Result<BTreeSet<String>, Fault> {
+        if !self.dir.exists() {
+            return Ok(BTreeSet::new());
+        }
+        let names = cairn_sys::text::list_dir(self.dir).context(|| format!("read {}", self.dir.display()))?;
+        let is_machine = |name: &String| {
+            [CONFIGURATION, &format!("{name}.pem")].iter().all(|file| self.at(name).join(file).exists())
+        };
+        Ok(names.into_iter().filter(is_machine).collect())
+    }
+
+    /// The address of the backups' repository, if there is one.
+    pub(super) fn repository(&self) -> Result<Option<String>, Fault> {
+        let path = self.at(REPOSITORY);
+        path.exists().then(|| Ok(read(&path)?.trim().to_owned())).transpose()
+    }
+
+    /// Checks that nothing is lost or damaged. A run would otherwise invent a secret that the cluster does not have, and
+    /// write it over the remaining copies of the real one.
+    pub(super) fn check(&self, machines: &BTreeSet<String>) -> Result<(), Fault> {
+        let copy_of = |name: &str| machines.iter().map(|host| self.at(host).join(name)).find(|copy| has_text(copy));
+        let mut needed: Vec<String> = Vec::new();
+        if !machines.is_empty() {
+            needed.extend(["ca.pem", "ca.key", "token", "sealing-key"].map(String::from));
+        }
+        if self.at(REPOSITORY).exists() || copy_of(RESTIC_ENV).is_some() {
+            needed.extend([RESTIC_ENV, BACKUP_KEY, REPOSITORY].map(String::from));
+        }
+        for host in machines {
+            // Without both files, the machine gets a new certificate.
+            let pair = [format!("{host}.pem"), format!("{host}.key")];
+            if pair.iter().any(|name| self.at(name).exists()) {
+                needed.extend(pair);
+            }
+            let path = self.at(host).join(CONFIGURATION);
+            Config::parse(&path.display().to_string(), &read(&path)?)?;
+        }
+        let Some(lost) = needed.iter().find(|name| !has_text(&self.at(name))) else { return Ok(()) };
+        let source = copy_of(lost).map_or("your copy of the directory".into(), |copy| copy.display().to_string());
+        Err(Fault::new(format!(
+            "{} is missing, empty or unreadable; restore it from {source}",
+            self.at(lost).display()
+        )))
+    }
+
+    /// Creates the directory for its owner alone, which also protects the files that a user adds.
+    pub(super) fn create(&self) -> Result<(), Fault> {
+        make_dir(self.dir)
+    }
+
+    /// Makes the repository and the keys of backups. Its address and changed credentials are stored when they have worked.
+    pub(super) fn prepare_backups(&self, address: &str) -> Result<(), Fault> {
+        let env_file = self.at(RESTIC_ENV);
+        if !env_file.exists() {
+            // The password must be stored before any repository has it.
+            replace(&env_file, &format!("RESTIC_PASSWORD='{}'\n", random_secret()?))?;
+        }
+        let stored = Repository { address: address.into(), env_file: Some(env_file.clone()) }.variables();
+        let mut variables = BTreeMap::from_iter(stored.context(|| format!("read {}", env_file.display()))?);
+        for (name, value) in std::env::vars_os() {
+            if let (Ok(name), Ok(value)) = (name.into_string(), value.into_string())
+                && STORAGE_VARIABLES.iter().any(|prefix| name.starts_with(prefix))
+                && !value.contains(['\n', '\r'])
+            {
+                variables.insert(name, value);
+            }
+        }
+        if address.starts_with("s3:") && !variables.contains_key("AWS_ACCESS_KEY_ID") {
+            tell!(
+                "warning: AWS_ACCESS_KEY_ID is not exported, so restic has no credentials unless the machines provide them"
+            );
+        }
+        let text = String::from_iter(variables.iter().map(|(name, value)| format!("{name}='{value}'\n")));
+        self.open_repository(address, &text)?;
+        replace(&env_file, &text)?;
+        AgeKeys::create_file(&self.at(BACKUP_KEY)).context(|| format!("write {}", self.at(BACKUP_KEY).display()))?;
+        replace(&self.at(REPOSITORY), &format!("{address}\n"))
+    }
+
+    /// Opens or creates a repository with these lines of variables.
+    fn open_repository(&self, address: &str, variables: &str) -> Result<(), Fault> {
+        let cache = self.at(".cache");
+        make_dir(&cache)?;
+        let trial = cache.join(format!("{}.env", std::process::id()));
+        replace(&trial, variables)?;
+        let opened = Repository { address: address.into(), env_file: Some(trial.clone()) }.open_or_create(&cache);
+        let _ = user_files::remove(&trial);
+        match opened {
+            Ok(true) => say!("created the repository {address}"),
+            Ok(false) => {}
+            Err(error) if error.to_string().contains("wrong password") => {
+                return Err(Fault::new(format!(
+                    "the repository {address} has another password than {}. If it is another cluster's, choose a new path",
+                    self.at(RESTIC_ENV).display()
+                )));
+            }
+            Err(error) => return Err(error).context(|| format!("open the repository {address}")),
+        }
+        Ok(())
+    }
+
+    /// Writes what one machine needs. The authority's key and the key that decrypts backups are not among that. Returns
+    /// whether anything has changed but the addresses to join, which only a new member uses.
+    pub(super) fn write_folder(&self, credentials: &Directory<'_>, host: &str, join: &[String]) -> Result<bool, Fault> {
+        if !self.at(&format!("{host}.pem")).exists() {
+            credentials.issue(&[host.into()], CERTIFICATE_DAYS)?;
+        }
+        let folder = self.at(host);
+        make_dir(&folder)?;
+        let mut files = vec!["ca.pem".into(), "token".into(), "sealing-key".into()];
+        files.extend([format!("{host}.pem"), format!("{host}.key")]);
+        let path = folder.join(CONFIGURATION);
+        let text = if path.exists() { read(&path)? } else { configuration(host) };
+        let before: toml::Table = text.parse().context(|| format!("read {}", path.display()))?;
+        let mut config = before.clone();
+        if let Some(repository) = self.repository()? {
+            config.insert("backup_to".into(), repository.into());
+            config.insert("backup_env".into(), format!("/etc/cairn/{RESTIC_ENV}").into());
+            let own = toml::Value::from(public_key(&self.at(BACKUP_KEY))?);
+            let mut recipients =
+                config.get("backup_encrypt_to").and_then(toml::Value::as_array).cloned().unwrap_or_default();
+            if !recipients.contains(&own) {
+                recipients.push(own);
+            }
+            config.insert("backup_encrypt_to".into(), recipients.into());
+            files.push(RESTIC_ENV.into());
+        }
+        let mut has_changed = config != before;
+        config.insert("join".into(), join.to_vec().into());
+        for name in files {
+            let (original, copy) = (read(&self.at(&name))?, folder.join(&name));
+            if read(&copy).ok().as_ref() != Some(&original) {
+                replace(&copy, &original)?;
+                has_changed = true;
+            }
+        }
+        if config != before {
+            replace(&path, &format!("{HEADER}{config}"))?;
+        }
+        Ok(has_changed)
+    }
+}
+
+fn has_text(path: &Path) -> bool {
+    read(path).is_ok_and(|text| !text.trim().is_empty())
+}
+
+fn make_dir(path: &Path) -> Result<(), Fault> {
+    cairn_sys::text::make_private_dir(path).context(|| format!("make {}", path.display()))
+}
+
+fn is_ipv6(host: &str) -> bool {
+    host.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6())
+}
+
+pub(super) fn address_of(host: &str) -> String {
+    if is_ipv6(host) { format!("[{host}]:{PORT}") } else { format!("{host}:{PORT}") }
+}
+
+/// What a new machine starts with.
+fn configuration(host: &str) -> String {
+    let listen = address_of(if is_ipv6(host) { "::" } else { "0.0.0.0" });
+    let advertise = address_of(host);
+    // The machine's own host name is often one that its provider has chosen. An address is no name.
+    let name = cairn_jobs::worker::check_name(host).map(|name| format!("name = \"{name}\"\n")).unwrap_or_default();
+    format!(
+        r#"{name}data_dir = "/var/lib/cairn"
+listen = "{listen}"
+advertise = "{advertise}"
+token_file = "/etc/cairn/token"
+sealing_key = "/etc/cairn/sealing-key"
+tls_ca = "/etc/cairn/ca.pem"
+tls_cert = "/etc/cairn/{host}.pem"
+tls_key = "/etc/cairn/{host}.key"
+history = "24h"
+"#
+    )
+}
+
+/// The public half of the last key in a file of age.
+fn public_key(path: &Path) -> Result<String, Fault> {
+    let key = read(path)?.lines().rev().find_map(|line| line.trim().parse::<age::x25519::Identity>().ok());
+    key.map(|key| key.to_public().to_string())
+        .ok_or_else(|| Fault::new(format!("{} has no key of age", path.display())))
+}
+
+fn replace(path: &Path, text: &str) -> Result<(), Fault> {
+    cairn_sys::text::replace_private(path, text.as_bytes()).context(|| format!("write {}", path.display()))
+}
