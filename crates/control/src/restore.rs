@@ -187,7 +187,8 @@ impl Review<'_> {
     fn check_workers(&mut self) -> Result<(), Fault> {
         for id in self.record.workers.clone() {
             if !self.returned.contains(&id) {
-                let text = "it has not returned, and its instances may still run; restart it, unless its machine is gone, and give it half a minute";
+                let text = "it has not returned, and its instances may still run. Unless its machine is gone, restart it, with a new \
+                            join token if it had one, and give it half a minute";
                 self.decide(
                     "worker_missing",
                     &format!("worker {}", worker::title_of(self.rows, NodeId(id))?),

@@ -139,8 +139,9 @@ pub(super) async fn remove(client: &Client, id: NodeId, output: Output) -> Resul
     for (vm, volume) in &stranded {
         tell!("warning: the volume {volume} is on worker {worker}; {vm} cannot start until a worker has it");
     }
-    if !stranded.is_empty() {
+    if let Some((owner, _)) = stranded.first() {
         tell!("to bring them back, run `cairn reset` on that node's data directory, and start it with --join");
+        tell!("if that machine is lost, restore their backups: cairn volume restore {owner}");
     }
     let volumes: Vec<_> = stranded.into_iter().map(|(_, volume)| volume).collect();
     let document = json!({ "removed": id.0, "stranded_volumes": volumes });

@@ -169,14 +169,17 @@ pub fn has_caught_up(status: &Status, id: NodeId) -> bool {
 /// The member is the only voter, or too few of the others are reachable.
 pub fn check_removal(status: &Status, id: NodeId) -> Result<(), String> {
     let rest: Vec<NodeId> = status.voters.iter().copied().filter(|voter| *voter != id).collect();
-    let reachable = rest.iter().filter(|voter| **voter == status.id || status.active.contains(voter)).count();
+    let is_silent = |voter: &&NodeId| **voter != status.id && !status.active.contains(voter);
+    let silent = Vec::from_iter(rest.iter().filter(is_silent).map(ToString::to_string));
+    let reachable = rest.len() - silent.len();
     if rest.is_empty() {
         return Err(format!("member {id} is the only voter; the cluster would end"));
     }
     if status.voters.contains(&id) && reachable <= rest.len() / 2 {
         let all = rest.len();
         return Err(format!(
-            "without member {id} only {reachable} of {all} voters could be reached, which is no majority"
+            "without member {id} only {reachable} of {all} voters could be reached, which is no majority; not answering: {}",
+            silent.join(", ")
         ));
     }
     Ok(())

@@ -108,8 +108,8 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
             false => (Kind::WorkerOffline, Subject::Worker, "worker"),
         };
         let text = format!(
-            "Member {id} does not answer at {address}: {why}. If it runs, check its --advertise, certificate and token. \
-             If it is gone, see {RUNBOOKS}#replace-a-{role}"
+            "Member {id} does not answer at {address}: {why}. If it was stopped, start it. If it runs, check its \
+             --advertise, certificate and token. If it is gone, see {RUNBOOKS}#replace-a-{role}"
         );
         problems.push(Problem::new(kind, subject, id, text));
     }
