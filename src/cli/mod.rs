@@ -53,7 +53,7 @@ enum Command {
     /// Write the configuration and the credentials of a cluster's machines, and a context for you
     ///
     /// Each machine gets a folder, which you copy to its /etc/cairn. It makes the machine a server and a worker, with TLS. Run this again to add a
-    /// machine, to get the context on another computer, or after you have replaced a token or a key. To forget a machine, delete its folder first. It changes no machine itself.
+    /// machine, or after you have replaced a token or a key. To forget a machine, delete its folder first. It changes no machine itself.
     #[command(after_help = "Examples:\n  cairn setup m1 --backup-to s3:https://s3.example.org/backups/cluster\n  \
         cairn setup m2 m3")]
     Setup(setup::Setup),

@@ -46,12 +46,13 @@ fn a_later_run_keeps_edits_and_forgets_a_deleted_folder() {
     let dir = dir.path();
     assert!(cairn(dir, 0, "setup S1 typo").contains("cairn init"));
     let path = dir.join(SECRETS).join("s1/cairn.toml");
-    let edited = fs::read_to_string(&path).unwrap().replace("24h", "1h") + "keys_quota = \"4Gi\"\n";
+    let edited =
+        fs::read_to_string(&path).unwrap().replace("24h", "1h").replace(":7400", ":7500") + "keys_quota = \"4Gi\"\n";
     fs::write(&path, edited).unwrap();
     fs::remove_dir_all(dir.join(SECRETS).join("typo")).unwrap();
     assert!(!cairn(dir, 0, "setup s1 s2").contains("cairn init"));
     let config = fs::read_to_string(&path).unwrap();
-    for line in [r#"history = "1h""#, r#"keys_quota = "4Gi""#, r#"join = ["s1:7400", "s2:7400"]"#] {
+    for line in [r#"history = "1h""#, r#"keys_quota = "4Gi""#, r#"join = ["s1:7500", "s2:7400"]"#] {
         assert!(config.contains(line), "{config}");
     }
     assert!(cairn(dir, 1, "setup s3 --dir elsewhere").contains(SECRETS));
@@ -75,20 +76,30 @@ fn a_refused_setup_writes_nothing() {
 }
 
 #[test]
-fn a_lost_secret_is_not_invented_again() {
+fn a_lost_or_damaged_secret_replaces_no_good_copy() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, secrets) = (dir.path(), dir.path().join(SECRETS));
     cairn(dir, 0, "setup s1");
     for name in ["token", "sealing-key", "ca.pem", "s1.key"] {
         let (original, copy) = (secrets.join(name), secrets.join("s1").join(name));
         let real = fs::read(&copy).unwrap();
-        fs::write(&original, "").unwrap();
-        assert!(cairn(dir, 1, "setup s1").contains(copy.to_str().unwrap()));
+        for length in [0, 12] {
+            fs::write(&original, &real[..length]).unwrap();
+            assert!(cairn(dir, 1, "setup s1").contains(copy.to_str().unwrap()));
+        }
         fs::remove_file(&original).unwrap();
         assert!(cairn(dir, 1, "setup s2").contains(copy.to_str().unwrap()));
         assert!(!original.exists() && fs::read(&copy).unwrap() == real, "{name}");
         fs::copy(&copy, &original).unwrap();
     }
+    cairn(dir, 0, "setup other --name other");
+    let foreign = dir.join(".cairn/other/secrets");
+    fs::copy(foreign.join("ca.key"), secrets.join("ca.key")).unwrap();
+    assert!(cairn(dir, 1, "setup s2").contains("ca.key") && !secrets.join("s2").exists());
+    fs::rename(foreign.join("other"), secrets.join("s3")).unwrap();
+    assert!(cairn(dir, 1, "setup s3").contains("may be another machine's"));
+    fs::copy(foreign.join("sealing-key"), secrets.join("sealing-key")).unwrap();
+    assert!(cairn(dir, 1, "setup s1").contains("lacks a key that"));
     fs::write(secrets.join("s1/cairn.toml"), "lables = []").unwrap();
     assert!(cairn(dir, 1, "setup s1").contains("lables"));
 }
@@ -101,6 +112,7 @@ fn every_folder_follows_a_rotation_also_in_a_moved_directory() {
     assert!(!cairn(dir, 0, "setup s3").contains("has changed"));
     fs::rename(dir.join(SECRETS), dir.join("safe")).unwrap();
     fs::rename(dir.join("safe/s3"), dir.join("safe/s3.bak")).unwrap();
+    assert!(cairn(dir, 1, "setup s1").contains("If you have moved that directory"));
     let token = "0123456789abcdef".repeat(4);
     fs::write(dir.join("safe/token"), &token).unwrap();
     let said = cairn(dir, 0, "setup s1 --dir safe");
@@ -118,7 +130,7 @@ fn failed_or_partial_changes_of_the_backups_change_nothing() {
     assert!(Command::new("sh").args(["-c", script]).current_dir(dir).status().unwrap().success());
     let setup = |key: &str, line: &str| {
         let mut command = node();
-        command.args(line.split(' ')).env("HOME", dir).env("XDG_CONFIG_HOME", dir).env("PATH", dir);
+        command.args(line.split(' ')).env("HOME", dir).env("XDG_CONFIG_HOME", dir).env("PATH", dir).current_dir(dir);
         command.env("AWS_ACCESS_KEY_ID", key).output().unwrap()
     };
     let stored = || ["restic.env", "repository"].map(|name| fs::read_to_string(dir.join(SECRETS).join(name)).unwrap());
@@ -131,4 +143,6 @@ fn failed_or_partial_changes_of_the_backups_change_nothing() {
     assert_eq!(stored(), before);
     assert!(setup("right", "setup s1 --backup-to s3:http://127.0.0.1:1/b").status.success());
     assert_ne!(stored(), before);
+    fs::write(dir.join(SECRETS).join("restic.env"), "AWS_ACCESS_KEY_ID=new\n").unwrap();
+    assert!(cairn(dir, 1, "setup s1").contains("lacks RESTIC_PASSWORD"));
 }

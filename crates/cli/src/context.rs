@@ -175,6 +175,13 @@ pub fn check_free(name: &str, authority: &Path) -> Result<(), Fault> {
             return Ok(());
         }
     }
+    if let Some(gone) = other.as_ref().filter(|other| !other.exists()) {
+        return Err(Fault::new(format!(
+            "the context {name} uses {}, which is gone. If you have moved that directory, give it as --dir. To start over, \
+             run: cairn context delete {name}",
+            gone.display()
+        )));
+    }
     let mut text = format!("the context {name} is for another cluster. For a new cluster, give another --name");
     if let Some(dir) = other.as_deref().and_then(Path::parent) {
         text += &format!(". To add a machine to that one, give --dir {}", dir.display());

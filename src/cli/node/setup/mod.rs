@@ -10,7 +10,7 @@ use cairn_model::error::Fault;
 use cairn_model::rules::backup::check_repository;
 use clap::Args;
 
-use self::secrets::{Secrets, address_of, check_machine};
+use self::secrets::{Secrets, check_machine};
 use super::credentials::Directory;
 
 /// Options of `cairn setup`.
@@ -41,9 +41,10 @@ impl Setup {
         let mut machines = secrets.machines()?;
         let is_new = machines.is_empty();
         secrets.check(&machines)?;
+        self.hosts.iter().filter(|host| !machines.contains(*host)).try_for_each(|host| secrets.check_unused(host))?;
         context::check_free(&self.name, &secrets.at("ca.pem"))?;
         if let (Some(new), Some(old)) = (&self.backup_to, secrets.repository()?)
-            && *new != old
+            && new.trim_end_matches('/') != old.trim_end_matches('/')
             && !machines.iter().all(|host| self.hosts.contains(host))
         {
             let (name, all) = (&self.name, Vec::from_iter(machines).join(" "));
@@ -59,7 +60,7 @@ impl Setup {
         }
         let credentials = Directory::open(&dir)?;
         machines.extend(self.hosts.iter().cloned());
-        let endpoints = Vec::from_iter(machines.iter().map(|host| address_of(host)));
+        let endpoints = machines.iter().map(|host| secrets.endpoint(host)).collect::<Result<Vec<_>, _>>()?;
         for host in &machines {
             let has_changed = secrets.write_folder(&credentials, host, &endpoints)?;
             if self.hosts.contains(host) {

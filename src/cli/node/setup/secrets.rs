@@ -26,6 +26,7 @@ const HEADER: &str = "\
 # and the keys for backups. It then drops your comments.
 ";
 const RESTIC_ENV: &str = "restic.env";
+const SEALING_KEY: &str = "sealing-key";
 const BACKUP_KEY: &str = "backup.key";
 /// The variables of restic for S3, B2, Azure, Swift and a REST server begin like this.
 const STORAGE_VARIABLES: [&str; 5] = ["AWS_", "B2_", "AZURE_", "OS_", "RESTIC_REST_"];
@@ -37,7 +38,7 @@ pub(super) fn check_machine(host: &str) -> Result<(), Fault> {
     if host.parse::<IpAddr>().is_err() && last_label.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(Fault::new(format!("{host:?} is neither an IP address nor a host name")));
     }
-    let is_reserved = [REPOSITORY, RESTIC_ENV, "backup", "backup-password", "sealing-key"].contains(&host);
+    let is_reserved = [REPOSITORY, RESTIC_ENV, "backup", "backup-password", SEALING_KEY].contains(&host);
     if is_reserved || host.ends_with(".pem") || host.ends_with(".key") {
         return Err(Fault::new(format!("{host:?} is the name of a file beside the machines' folders; use an address")));
     }
@@ -76,15 +77,16 @@ impl<'a> Secrets<'a> {
         path.exists().then(|| Ok(read(&path)?.trim().to_owned())).transpose()
     }
 
-    /// Checks that nothing is lost or damaged. A run would otherwise invent a secret that the cluster does not have, and
-    /// write it over the remaining copies of the real one.
+    /// Checks that nothing is lost or damaged. A run would otherwise invent a secret that the cluster does not have, or write
+    /// a damaged one over the remaining copies of the real one.
     pub(super) fn check(&self, machines: &BTreeSet<String>) -> Result<(), Fault> {
-        let copy_of = |name: &str| machines.iter().map(|host| self.at(host).join(name)).find(|copy| has_text(copy));
+        let copies =
+            |name: &str| Vec::from_iter(machines.iter().map(|it| self.at(it).join(name)).filter(|it| it.exists()));
         let mut needed: Vec<String> = Vec::new();
         if !machines.is_empty() {
-            needed.extend(["ca.pem", "ca.key", "token", "sealing-key"].map(String::from));
+            needed.extend(["ca.pem", "ca.key", "token", SEALING_KEY].map(String::from));
         }
-        if self.at(REPOSITORY).exists() || copy_of(RESTIC_ENV).is_some() {
+        if self.at(REPOSITORY).exists() || !copies(RESTIC_ENV).is_empty() {
             needed.extend([RESTIC_ENV, BACKUP_KEY, REPOSITORY].map(String::from));
         }
         for host in machines {
@@ -93,15 +95,38 @@ impl<'a> Secrets<'a> {
             if pair.iter().any(|name| self.at(name).exists()) {
                 needed.extend(pair);
             }
-            let path = self.at(host).join(CONFIGURATION);
-            Config::parse(&path.display().to_string(), &read(&path)?)?;
+            self.configuration_of(host)?;
         }
-        let Some(lost) = needed.iter().find(|name| !has_text(&self.at(name))) else { return Ok(()) };
-        let source = copy_of(lost).map_or("your copy of the directory".into(), |copy| copy.display().to_string());
-        Err(Fault::new(format!(
-            "{} is missing, empty or unreadable; restore it from {source}",
-            self.at(lost).display()
-        )))
+        for name in needed {
+            let copies = copies(&name);
+            if let Err(fault) = check_original(&name, &self.at(&name), &copies) {
+                let source = copies.first().map_or("your copy of the directory".into(), |it| it.display().to_string());
+                return Err(Fault::new(format!("{fault}; restore it from {source}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a new machine has no folder yet. A copy of another's would give it that machine's name and address.
+    pub(super) fn check_unused(&self, host: &str) -> Result<(), Fault> {
+        if self.at(host).join(CONFIGURATION).exists() {
+            let folder = self.at(host);
+            return Err(Fault::new(format!(
+                "{} has no {host}.pem, so it may be another machine's; delete it, and run this again",
+                folder.display()
+            )));
+        }
+        Ok(())
+    }
+
+    fn configuration_of(&self, host: &str) -> Result<Option<Config>, Fault> {
+        let path = self.at(host).join(CONFIGURATION);
+        path.exists().then(|| Config::parse(&path.display().to_string(), &read(&path)?)).transpose()
+    }
+
+    /// The address of a machine's node, which a user may have changed.
+    pub(super) fn endpoint(&self, host: &str) -> Result<String, Fault> {
+        Ok(self.configuration_of(host)?.and_then(|config| config.advertise).unwrap_or_else(|| address_of(host)))
     }
 
     /// Creates the directory for its owner alone, which also protects the files that a user adds.
@@ -160,15 +185,25 @@ impl<'a> Secrets<'a> {
         Ok(())
     }
 
+    /// Checks that the other members would accept a machine's certificate.
+    fn check_certificate(&self, host: &str) -> Result<(), Fault> {
+        let (certificate, key) = (self.at(&format!("{host}.pem")), self.at(&format!("{host}.key")));
+        let what = || format!("use {} with its key, ca.pem and ca.key", certificate.display());
+        let tls = cairn_sys::access::trusting(&self.at("ca.pem"))?;
+        let checked = tls.showing(&read(&certificate)?, &read(&key)?).context(what)?.check(host);
+        checked.map_err(|flaw| Fault::new(format!("{}: {flaw}. For a new certificate, delete it and its key", what())))
+    }
+
     /// Writes what one machine needs. The authority's key and the key that decrypts backups are not among that. Returns
     /// whether anything has changed but the addresses to join, which only a new member uses.
     pub(super) fn write_folder(&self, credentials: &Directory<'_>, host: &str, join: &[String]) -> Result<bool, Fault> {
         if !self.at(&format!("{host}.pem")).exists() {
             credentials.issue(&[host.into()], CERTIFICATE_DAYS)?;
         }
+        self.check_certificate(host)?;
         let folder = self.at(host);
         make_dir(&folder)?;
-        let mut files = vec!["ca.pem".into(), "token".into(), "sealing-key".into()];
+        let mut files = vec!["ca.pem".into(), "token".into(), SEALING_KEY.into()];
         files.extend([format!("{host}.pem"), format!("{host}.key")]);
         let path = folder.join(CONFIGURATION);
         let text = if path.exists() { read(&path)? } else { configuration(host) };
@@ -202,8 +237,28 @@ impl<'a> Secrets<'a> {
     }
 }
 
-fn has_text(path: &Path) -> bool {
-    read(path).is_ok_and(|text| !text.trim().is_empty())
+/// Checks an original, which is about to replace these copies.
+fn check_original(name: &str, path: &Path, copies: &[PathBuf]) -> Result<(), Fault> {
+    let text = read(path)?;
+    let lacks = |what: &str| Err(Fault::new(format!("{} lacks {what}", path.display())));
+    match name {
+        "token" => cairn_sys::access::tokens(path).map(drop),
+        BACKUP_KEY => public_key(path).map(drop),
+        RESTIC_ENV if !text.contains("RESTIC_PASSWORD") => lacks("RESTIC_PASSWORD"),
+        REPOSITORY if text.trim().is_empty() => lacks("an address"),
+        RESTIC_ENV | REPOSITORY => Ok(()),
+        SEALING_KEY => {
+            // A rotation only adds keys, because older backups need the former ones.
+            for copy in copies {
+                if read(copy)?.lines().any(|line| line.starts_with("AGE-SECRET-KEY-") && !text.contains(line.trim())) {
+                    return lacks(&format!("a key that {} has", copy.display()));
+                }
+            }
+            AgeKeys::default().load(path).context(|| format!("read {}", path.display()))
+        }
+        _ if !text.contains("-----END ") => lacks("a whole key or certificate"),
+        _ => Ok(()),
+    }
 }
 
 fn make_dir(path: &Path) -> Result<(), Fault> {
@@ -214,7 +269,7 @@ fn is_ipv6(host: &str) -> bool {
     host.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6())
 }
 
-pub(super) fn address_of(host: &str) -> String {
+fn address_of(host: &str) -> String {
     if is_ipv6(host) { format!("[{host}]:{PORT}") } else { format!("{host}:{PORT}") }
 }
 
