@@ -2,7 +2,7 @@
 
 import re
 
-from lab import ADDRESSES, LAB, REPOSITORY, SERVERS, cairn, say, sh, start_machines, until
+from lab import ADDRESSES, LAB, REPOSITORY, SERVERS, cairn, say, sections, sh, start_machines, until
 from sites import ACME, CURL, HOST, make_proxy_image, point_dns, start_pebble
 
 GUIDE = (REPOSITORY / "docs/guides/going-live.md").read_text()
@@ -60,6 +60,21 @@ def lose_first_machine(machines):
     until("the database has its orders", lambda: sh(count, None).strip() == "42")
 
 
+def follow_runbook(heading):
+    """With the changes that the runbooks' first section lists for this cluster."""
+    function = re.search(r"^install_cairn\(\) \{.*?^\}", GUIDE, re.M | re.S)[0]
+    for block in sections("docs/guides/runbooks.md")[heading]:
+        block = block.replace("./install-server", "install_cairn").replace("host=s3", "host=s1")
+        sh(f"{function}\ncd ~/.cairn/prod; cp $LAB/cairn.deb .\n{block}")
+
+
+def replace_first_machine(machines):
+    """The fresh machine gets its files after every key has been rotated."""
+    machines["s1"].replace()
+    follow_runbook("Replace a server")
+    until("three members vote", lambda: sh("cairn cluster status | grep -c 'voter.*serving'", None).strip() == "3")
+
+
 def download_backup():
     """The servers have backed themselves up, and the reader's directory opens that."""
     sh("""cd ~/.cairn/prod
@@ -78,8 +93,11 @@ if __name__ == "__main__":
         follow()
         until("no problem is listed", lambda: cairn("cluster status --check", None)["problems"] == [])
         download_backup()
+        for heading in ["Rotate the cluster token", "Rotate the sealing key", "Replace the CA"]:
+            follow_runbook(heading)
         lose_first_machine(machines)
+        replace_first_machine(machines)
     finally:
         for name in machines:
             sh(f"ssh {name} journalctl > $BUILDS/{name}.log", None)
-    say("3 passed, 0 failed")
+    say("7 passed, 0 failed")
