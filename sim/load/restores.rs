@@ -75,13 +75,8 @@ fn boot(host: &Arc<Host>, role: Role, origin: Origin) {
     let (io, node) = host.boot();
     let address = host.address(0);
     node.spawn(async move {
-        let _node = loop {
-            match NodeBuilder::new(io.clone(), address.clone()).origin(origin.clone()).role(role).start().await {
-                // The simulated kernel fails now and then, and an init system starts the node again.
-                Err(fault) if fault.to_string().contains("no buffer space") => sleep(Duration::from_secs(1)).await,
-                started => break started.expect("a node of the drill starts"),
-            }
-        };
+        let started = NodeBuilder::new(io, address).origin(origin).role(role).start().await;
+        let _node = started.expect("a node of the drill starts");
         std::future::pending::<()>().await;
     });
 }

@@ -19,6 +19,9 @@ use crate::{former, join};
 
 /// How long attempts may take to end after their deadline.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// For how long the removal of network devices is tried, and the pause between two tries.
+const NETWORKS_TIMEOUT: Duration = Duration::from_secs(5);
+const NETWORKS_PAUSE: Duration = Duration::from_millis(200);
 
 /// The file with the command that reports the attempts of this node's former identity as ended, until it is sent.
 const REPORT_FILE: &str = "retired-attempts";
@@ -131,10 +134,21 @@ pub(crate) async fn report_ended(io: &Io, cluster: &dyn Desired) {
 pub(crate) async fn end_work(io: &Io) -> Result<(), Fault> {
     if let Some(launcher) = &io.launcher {
         end_attempts(io, &**launcher).await?;
-        let removed = launcher.overlay().map(|overlay| overlay.reconcile(&Topology::default()));
-        removed.transpose().context(|| "remove the devices of private networks".into())?;
+        remove_networks(io, &**launcher).await?;
     }
     former::set_has_attempts(io, false)
+}
+
+/// Removes the devices of private networks. The kernel may refuse that for a moment, which must not stop a running node.
+async fn remove_networks(io: &Io, launcher: &dyn Launcher) -> Result<(), Fault> {
+    let Some(overlay) = launcher.overlay() else { return Ok(()) };
+    let deadline = io.clock.now() + NETWORKS_TIMEOUT;
+    loop {
+        match overlay.reconcile(&Topology::default()) {
+            Err(_) if io.clock.now() < deadline => io.clock.sleep(NETWORKS_PAUSE).await,
+            result => return result.map(drop).context(|| "remove the devices of private networks".into()),
+        }
+    }
 }
 
 /// Stops all attempts and removes their directories, whose tokens the next cluster may give again.
