@@ -19,8 +19,9 @@ use cairn_sim::run::{Mode, Report, Verdict, run_plan};
 use nix::sys::resource::UsageWho;
 use serde::{Deserialize, Serialize};
 
-/// CPU time limit of one run, far above what any run needs.
-const RUN_MAX: Duration = Duration::from_secs(120);
+/// CPU time limit of one run. A client within a removed member makes the longest runs, of over two minutes, because each of
+/// its operations times out.
+const RUN_MAX: Duration = Duration::from_secs(600);
 /// The interval at which the watchdog samples CPU time. After `LOOKS_MAX` consecutive samples without progress, the run
 /// is considered blocked rather than slowed by a busy machine.
 const LOOK: Duration = Duration::from_secs(10);
