@@ -248,8 +248,7 @@ pub struct Start {
     /// Operations in a transaction that a client sends to this member, from 1 to 10000 [default: 128]
     #[arg(long, help_heading = STORAGE, value_parser = whole::<usize>("number of operations", 1..=TXN_OPERATIONS_CEILING as u64))]
     max_txn_ops: Option<usize>,
-    /// History of keys to keep: all, a number of revisions such as 10000, or a duration such as 24h [default: all,
-    /// unless actors and services have written most of it]
+    /// History of keys to keep: all, a number of revisions such as 10000, or a duration such as 24h [default: all]
     ///
     /// The leader's value counts: give it to all members, at each start. Without this option, a history that consists
     /// mostly of actors' saves and services' addresses is compacted before it fills the quota. That does not happen in a
