@@ -7,7 +7,9 @@ import re
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -92,6 +94,22 @@ def steps_of(page: str) -> list[Step]:
     return steps
 
 
+@contextmanager
+def own_cgroup() -> Iterator[str]:
+    """Yields the command that enters a new cgroup, if one can be made. Tasks' cgroups are named after process ids,
+    which repeat from one page's namespace to the next."""
+    mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
+    tops = [path for _, path, kind, *_ in mounts if kind == "cgroup2" and os.access(path, os.W_OK)]
+    if not tops:
+        yield ""
+        return
+    group = tempfile.mkdtemp(prefix="cairn-manual.", dir=tops[0])
+    try:
+        yield f"echo 0 > {group}/cgroup.procs"
+    finally:
+        subprocess.run(["find", group, "-type", "d", "-delete"], stderr=subprocess.DEVNULL)
+
+
 def run(steps: list[Step], programs: Path) -> list[str]:
     """Returns the output of each step that has ended. They share one shell, with its own network and processes."""
     script = PRELUDE
@@ -103,8 +121,8 @@ def run(steps: list[Step], programs: Path) -> list[str]:
         script += f"echo {SEPARATOR}\n"
     as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
     isolation = ["--net", "--uts", "--pid", "--mount-proc", "--kill-child"]
-    shell = ["unshare", *as_root, *isolation, "bash", "-ec", script]
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, own_cgroup() as enter:
+        shell = ["unshare", *as_root, *isolation, "bash", "-ec", enter + script]
         path = f"{programs}:{programs / 'examples'}:{os.environ['PATH']}"
         done = subprocess.run(
             ["timeout", "--signal=KILL", "300", *shell],
