@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_model::proto::v1::{Resources, Task};
-use cairn_model::rules::secret;
+use cairn_model::rules::{backup, secret};
 use cairn_model::time::ClusterTime;
 use cairn_model::wire::Wire as _;
 use cairn_state::{namespace, scheduling, service, task, worker};
@@ -68,9 +68,12 @@ pub(in crate::scheduler) fn group_key(task: &Task) -> Option<LineId> {
     Some(hash.digest128())
 }
 
-/// Whether a task's fit depends on more than its specification: on its volume, or on room that is held for it.
+/// Whether a task's fit depends on more than its specification: on a volume that it has or borrows, or on room that is held
+/// for it.
 pub(super) fn is_singular(task: &Task) -> bool {
-    service::has_volume(task) || scheduling::expected_on(task) > 0
+    let shares_volumes = task.options.as_ref().is_some_and(|options| !options.more_volumes.is_empty());
+    let borrows = shares_volumes || backup::storing(task).is_some();
+    service::has_volume(task) || borrows || scheduling::expected_on(task) > 0
 }
 
 fn line_of(task: &Task) -> LineId {
