@@ -10,28 +10,36 @@ use protox::prost_reflect::MessageDescriptor;
 /// Relative to `crates/model`, where Cargo runs this script.
 const PROTO: &str = "../../proto";
 
-/// Messages that a volume, an attempt's directory or an exported VM holds as JSON. Their field names are stored formats.
-const STORED_AS_JSON: [&str; 13] = [
+/// Messages that a data directory or an exported VM holds as JSON. Their field names are stored formats.
+const STORED_AS_JSON: [&str; 20] = [
     "BackupMachine",
+    "BackupReport",
     "BackupRetention",
     "BackupWork",
+    "ExpectedRepository",
     "Interface",
+    "MaintainedVolume",
+    "Maintenance",
     "Manifest",
     "OrderResult",
     "Placement",
     "Progress",
+    "Repository",
+    "RepositoryDamage",
     "Revert",
     "Shape",
+    "StoredBackup",
     "VmStatus",
     "VolumeOrder",
     "VolumeSnapshot",
 ];
 
 /// Messages and oneofs that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
-const HASHED: [&str; 29] = [
+const HASHED: [&str; 30] = [
     "Attempt",
     "AttemptProgress",
     "AttemptProgress.end",
+    "BackupWork",
     "CallOutcome",
     "ChangeInstances",
     "Head",

@@ -139,6 +139,7 @@ tests:
       - { series: 'cairn_problem{job="backup_stale",instance="n1",kind="backup_stale",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="restore_held",instance="n1",kind="restore_held",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="volume_backup",instance="n1",kind="volume_backup",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="backup_repository",instance="n1",kind="backup_repository",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="path_broken",instance="n1",kind="path_broken",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="port_moved",instance="n1",kind="port_moved",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="route_unserved",instance="n1",kind="route_unserved",name="x"}', values: 1x30 }
@@ -264,6 +265,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: volume_backup, name: x }
             exp_annotations: { summary: "A backup of x has failed or is overdue." }
+      - alertname: CairnBackupRepository
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: backup_repository, name: x }
+            exp_annotations: { summary: "The repository with the backups of x is damaged, or not maintained." }
       - alertname: CairnPathBroken
         eval_time: 20m
         exp_alerts:

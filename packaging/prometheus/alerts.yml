@@ -100,6 +100,11 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "A backup of {{ $labels.name }} has failed or is overdue." }
+      - alert: CairnBackupRepository
+        expr: max by (job, name) (cairn_problem{kind="backup_repository"})
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "The repository with the backups of {{ $labels.name }} is damaged, or not maintained." }
       - alert: CairnPathBroken
         expr: max by (job, name) (cairn_problem{kind="path_broken"})
         for: 2m

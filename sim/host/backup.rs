@@ -1,24 +1,35 @@
-//! The simulated child of an attempt that captures a volume or runs restic. It drives the product's [`Capture`].
+//! The simulated child of an attempt that captures a volume or runs restic. It drives the product's [`Capture`], and runs the
+//! product's [procedures](cairn_worker::repository::volume) with a simulated restic.
 //!
 //! Unlike the real one it never looks at the freeze limit, and thaws nothing when it dies: it behaves as one that hangs.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
 use std::time::Duration;
 
 use cairn_model::ids::Token;
-use cairn_model::io::{LaunchRequest, RngStream};
+use cairn_model::io::restic::{Error, Result, Snapshot};
+use cairn_model::io::{LaunchRequest, Rng, RngStream, lookup};
 use cairn_model::limits::CAPTURE_PAUSE;
-use cairn_model::proto::v1::{BackupVerb, BackupWork, Manifest};
+use cairn_model::proto::v1::{BackupReport, Exit, Manifest};
 use cairn_model::rules::backup::freeze_limit;
+use cairn_model::rules::namespace;
+use cairn_model::rules::repository::address;
 use cairn_model::time::Monotonic;
 use cairn_worker::capture::{Action, Capture, Outcome, Writers};
+use cairn_worker::repository::volume::{self, Files, Listed};
+use cairn_worker::supervisor::Termination;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 
-use super::shim::AttemptDir;
+use super::network::HostId;
+use super::restic::SimRestic;
+use super::shim::{AttemptDir, SIGTERM};
 use super::volumes::{Image, Volume};
-use crate::oracle::volume_backups::{Accounts, Bank};
-
-/// The repository whose password is wrong.
-pub(crate) const LOCKED_REPOSITORY: &str = "/locked";
+use crate::oracle::attempts::Ledger;
+use crate::oracle::volume_backups::Accounts;
 
 /// The connection of a capture to a writer's shim.
 #[derive(Clone, Copy)]
@@ -31,47 +42,166 @@ pub(super) struct FreezeRequest {
 
 pub(super) struct BackupChild {
     request: LaunchRequest,
+    ledger: Arc<Ledger>,
     capture: Capture,
     action: Action,
     /// When the action ends, once it has begun.
     busy_until: Option<Monotonic>,
     copy: Accounts,
     rng: RngStream,
+    /// Absent if the attempt only gives its program a capture.
+    procedure: Option<(Arc<SimFiles>, BoxFuture<'static, i32>)>,
 }
 
 type Attempts = BTreeMap<Token, AttemptDir>;
 
-impl BackupChild {
-    pub(super) fn of(request: &LaunchRequest, rng: RngStream) -> Option<Self> {
-        let action = match (request.options.capture, &request.options.backup) {
-            (Some(_), _) => Action::Precopy,
-            (None, Some(_)) => Action::Finish(Ok(())),
-            (None, None) => return None,
+/// The steps of a procedure that need the host's volumes. It leaves them here, and the child does them.
+struct SimFiles {
+    restic: SimRestic,
+    ledger: Arc<Ledger>,
+    source: String,
+    steps: Mutex<Steps>,
+}
+
+#[derive(Default)]
+struct Steps {
+    wants_capture: bool,
+    captured: Option<Result<Accounts>>,
+    /// The backup that is being downloaded, unless a lock was in the way.
+    downloading: Option<String>,
+    has_met_lock: bool,
+    downloaded: Option<Accounts>,
+}
+
+impl Files for SimFiles {
+    async fn capture(&self) -> Result<u64> {
+        self.steps.lock().unwrap().wants_capture = true;
+        poll_fn(|_| self.steps.lock().unwrap().captured.clone().map_or(Poll::Pending, Poll::Ready)).await.map(|_| 16)
+    }
+
+    async fn upload(&self, tags: &[String]) -> Result<String> {
+        let accounts = self.steps.lock().unwrap().captured.clone().expect("it was captured")?;
+        self.restic.backup(&self.source, tags, accounts).await
+    }
+
+    async fn download(&self, snapshot: &Snapshot, locks: bool) -> Result<()> {
+        let held = match self.restic.lock_for_dump(locks).await {
+            Err(error @ Error::Locked(_)) => {
+                self.steps.lock().unwrap().has_met_lock = true;
+                return Err(error);
+            }
+            held => held?,
         };
+        if !self.steps.lock().unwrap().has_met_lock {
+            self.steps.lock().unwrap().downloading = Some(snapshot.id.clone());
+            self.ledger.repositories().note_download(&snapshot.id, true);
+        }
+        let accounts = self.restic.dump(snapshot, held).await;
+        self.end_download();
+        self.steps.lock().unwrap().downloaded = Some(accounts?);
+        Ok(())
+    }
+
+    fn print(&self, _: &Listed) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl SimFiles {
+    fn end_download(&self) {
+        if let Some(id) = self.steps.lock().unwrap().downloading.take() {
+            self.ledger.repositories().note_download(&id, false);
+        }
+    }
+}
+
+/// The download also ends when its host loses its power.
+impl Drop for SimFiles {
+    fn drop(&mut self) {
+        self.end_download();
+    }
+}
+
+impl BackupChild {
+    pub(super) fn of(request: &LaunchRequest, host: HostId, ledger: &Arc<Ledger>, rng: &Rng) -> Option<Self> {
+        if request.options.capture.is_none() && request.options.backup.is_none() {
+            return None;
+        }
+        let procedure = request.options.backup.clone().map(|work| {
+            let location = lookup(&request.launch.secrets, address::VARIABLE).unwrap_or(work.repository.clone());
+            let user = namespace::of(&work.source).into();
+            let restic = SimRestic::new(ledger.clone(), location, host, user, rng.stream("restic"));
+            let (ledger, source, steps) = (ledger.clone(), work.source.clone(), Mutex::default());
+            let files = Arc::new(SimFiles { restic, ledger, source, steps });
+            (files.clone(), async move { volume::run(&files.restic, &*files, &work).await }.boxed())
+        });
         Some(Self {
             request: request.clone(),
+            ledger: ledger.clone(),
             capture: Capture::default(),
-            action,
+            action: Action::Precopy,
             busy_until: None,
             copy: [0; 2],
-            rng,
+            rng: rng.stream("capture"),
+            procedure,
         })
     }
 
-    /// Returns whether it has succeeded, once it has ended.
+    /// Returns how it has ended, once it has.
     pub(super) fn step(
         &mut self,
         now: Monotonic,
         attempts: &mut Attempts,
         volumes: &mut BTreeMap<String, Volume>,
-        bank: &Bank<'_>,
+    ) -> Option<Termination> {
+        let Some(files) = self.procedure.as_ref().map(|(files, _)| files.clone()) else {
+            let has_succeeded = self.continue_capture(now, attempts, volumes)?;
+            return Some(Termination { code: Some((!has_succeeded).into()), ..Termination::default() });
+        };
+        if files.steps.lock().unwrap().wants_capture
+            && let Some(has_succeeded) = self.continue_capture(now, attempts, volumes)
+        {
+            let mut steps = files.steps.lock().unwrap();
+            steps.wants_capture = false;
+            steps.captured = Some(if has_succeeded { Ok(self.copy) } else { Err(Error::Failed("no capture".into())) });
+        }
+        let code = self.procedure.as_mut()?.1.as_mut().now_or_never()?;
+        if let Some(accounts) = files.steps.lock().unwrap().downloaded {
+            let name = &self.request.options.backup.as_ref()?.new_volume;
+            let image = Image { is_directory: true, accounts, ..Image::default() };
+            let manifest = Manifest { generation: self.request.launch.token.0, ..Manifest::default() };
+            volumes.insert(name.clone(), Volume { image, manifest });
+            self.ledger.bank().restored(name, accounts);
+        }
+        Some(Termination { code: Some(code), last_error_line: files.restic.last_line(), ..Termination::default() })
+    }
+
+    pub(super) fn report(&self) -> Option<BackupReport> {
+        self.procedure.as_ref()?.0.restic.report()
+    }
+
+    /// restic removes its lock if the attempt is stopped in order.
+    pub(super) fn end(self, exit: &Exit) {
+        if exit.signal == Some(SIGTERM)
+            && let Some((files, _)) = self.procedure
+        {
+            files.restic.interrupt();
+        }
+    }
+
+    /// Returns whether the capture has succeeded, once it has ended.
+    fn continue_capture(
+        &mut self,
+        now: Monotonic,
+        attempts: &mut Attempts,
+        volumes: &BTreeMap<String, Volume>,
     ) -> Option<bool> {
         let accounts = volumes.get(&self.request.launch.volume).map(|volume| volume.image.accounts);
         if self.busy_until.is_none() {
             let takes = match self.action {
-                Action::Copy | Action::Finish(_) => Duration::from_millis(self.rng.range(0, 2_500)),
+                Action::Copy => Duration::from_millis(self.rng.range(0, 2_500)),
                 Action::Pause => CAPTURE_PAUSE,
-                Action::Precopy | Action::List | Action::Freeze(_) | Action::Thaw => Duration::ZERO,
+                Action::Precopy | Action::List | Action::Freeze(_) | Action::Thaw | Action::Finish(_) => Duration::ZERO,
             };
             self.busy_until = Some(now + takes);
             if let (Action::Copy, Some([debit, _])) = (&self.action, accounts) {
@@ -82,8 +212,11 @@ impl BackupChild {
             return None;
         }
         let outcome = match (&self.action, accounts) {
-            (Action::Finish(result), _) => return Some(result.is_ok() && self.transfer(volumes, bank)),
-            (_, None) => return Some(false),
+            (Action::Finish(Ok(())), _) => {
+                self.ledger.bank().captured(&self.request.launch.name, self.copy);
+                return Some(true);
+            }
+            (Action::Finish(Err(_)), _) | (_, None) => return Some(false),
             (Action::Precopy | Action::Pause, _) => Outcome::Done,
             (Action::List, _) => Outcome::Listed(self.writers(attempts)),
             (Action::Freeze(tokens), _) => self.freeze(tokens.iter(), attempts)?,
@@ -138,27 +271,5 @@ impl BackupChild {
             }
         }
         outcome
-    }
-
-    /// Does what restic would. A backup's id is its index.
-    fn transfer(&self, volumes: &mut BTreeMap<String, Volume>, bank: &Bank<'_>) -> bool {
-        bank.captured(&self.request.launch.name, self.copy);
-        let Some(work @ BackupWork { source, new_volume, .. }) = &self.request.options.backup else { return true };
-        match work.verb() {
-            _ if work.repository == LOCKED_REPOSITORY => return false,
-            BackupVerb::Store => bank.store(source, self.copy),
-            BackupVerb::Restore => {
-                let all = bank.backups(source);
-                let Some(&accounts) = work.id.parse().map_or(all.last(), |index: usize| all.get(index)) else {
-                    return false;
-                };
-                let image = Image { is_directory: true, accounts, ..Image::default() };
-                let manifest = Manifest { generation: self.request.launch.token.0, ..Manifest::default() };
-                volumes.insert(new_volume.clone(), Volume { image, manifest });
-                bank.restored(new_volume, accounts);
-            }
-            BackupVerb::List | BackupVerb::Unspecified => {}
-        }
-        true
     }
 }

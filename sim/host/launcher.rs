@@ -207,6 +207,7 @@ impl SimLauncher {
             has_capture: request.options.capture.is_some(),
             borrowed: first_borrowed.into_iter().chain(&request.more_volumes).cloned().collect(),
             backup_result: None,
+            backup_report: None,
             exit: None,
         };
         let before = self.attempts.lock().unwrap().insert(token, attempt);
@@ -251,21 +252,27 @@ impl SimLauncher {
         let rng = Rng::from_seed([0; 32]).stream(&format!("shim {token} at {:?}", clock.now()));
         let mut backup = super::backup::BackupChild::of(
             &request,
-            Rng::from_seed([0; 32]).stream(&format!("backup {token} at {:?}", clock.now())),
+            self.host,
+            &ledger,
+            &Rng::from_seed([0; 32]).child(&format!("backup {token} at {:?}", clock.now())),
         );
         let mut shim = Shim::new(request, clock.now(), rng);
         let mut step = move |now| {
             let mut attempts = attempts.lock().unwrap();
             // The worker kills an attempt that it cannot list, and a later boot may forget it.
             attempts.get(&token).filter(|dir| dir.exit.is_none())?;
-            let backup = backup.as_mut().filter(|_| shim.has_started());
-            let result = backup.and_then(|child| child.step(now, &mut attempts, &mut volumes.lock(), &ledger.bank()));
+            let child = if shim.has_started() { backup.as_mut() } else { None };
+            let result = child.and_then(|child| child.step(now, &mut attempts, &mut volumes.lock()));
             let dir = attempts.get_mut(&token)?;
             dir.backup_result = result;
+            dir.backup_report = backup.as_ref().and_then(|child| child.report());
             let Some(exit) = shim.step(now, dir, &mut volumes.lock(), &ledger) else {
                 return Some(shim.wake_at(now));
             };
             trace.event(format_args!("exit attempt {token} {:?} {:?} {}", exit.reason(), exit.code, exit.message));
+            if let Some(child) = backup.take() {
+                child.end(&exit);
+            }
             ledger.end(task, token, exit.code);
             dir.exit = Some(exit);
             None
@@ -312,6 +319,10 @@ impl Launcher for SimLauncher {
     fn prepare(&self, request: &LaunchRequest) -> Readiness {
         let both = self.blobs.as_ref().zip(request.options.package.as_ref());
         both.map_or(Readiness::Ready, |(blobs, package)| blobs.prepare(package, self.clock.now()))
+    }
+
+    fn backup_report(&self, token: Token) -> Option<cairn_model::proto::v1::BackupReport> {
+        self.with(token, |dir| dir.backup_report.clone()).ok()?
     }
 
     fn files(&self) -> Option<Arc<dyn Blobs>> {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use cairn_model::io::{Launch, LaunchRequest, Rendered, RngStream, SnapshotOrder};
 use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{Exit, OrderResult, Shape, VmStatus, VolumeOrder};
+use cairn_model::proto::v1::{BackupReport, Exit, OrderResult, Shape, VmStatus, VolumeOrder};
 use cairn_model::rules::vm::{EMULATOR, FIRECRACKER};
 use cairn_model::rules::volume::manifest::check_create;
 use cairn_model::time::Monotonic;
@@ -37,7 +37,7 @@ const START_FAILS_PERMILLE: u64 = 20;
 /// How many of 1,000 reads of the deadline see half a write.
 const TORN_READS_PERMILLE: u64 = 10;
 const SIGKILL: i32 = 9;
-const SIGTERM: i32 = 15;
+pub(super) const SIGTERM: i32 = 15;
 
 /// The behaviour of a simulated program.
 #[derive(Clone, Copy)]
@@ -93,8 +93,9 @@ pub(super) struct AttemptDir {
     pub(super) has_capture: bool,
     /// The volumes of other instances that it uses.
     pub(super) borrowed: Vec<String>,
-    /// Whether its [`BackupChild`](super::backup::BackupChild) has succeeded, once that has ended.
-    pub(super) backup_result: Option<bool>,
+    /// How its [`BackupChild`](super::backup::BackupChild) has ended, and what that has last reported.
+    pub(super) backup_result: Option<Termination>,
+    pub(super) backup_report: Option<BackupReport>,
     pub(super) exit: Option<Exit>,
 }
 
@@ -147,12 +148,7 @@ impl Shim {
         }
         let is_torn = self.started.is_some() && self.rng.chance(TORN_READS_PERMILLE);
         events.push_back(Event::Orders(Orders { deadline: dir.orders.deadline.filter(|_| !is_torn), ..dir.orders }));
-        if let Some(has_succeeded) = dir.backup_result {
-            events.push_back(Event::Exited(Termination {
-                code: Some((!has_succeeded).into()),
-                ..Termination::default()
-            }));
-        }
+        events.extend(dir.backup_result.take().map(Event::Exited));
         match &mut dir.freeze {
             Some(request) if !request.is_taken && self.has_started() => {
                 request.is_taken = true;
@@ -295,7 +291,7 @@ impl Shim {
             .or_insert_with(|| Volume { image: Image { is_directory: true, ..Image::default() }, ..Volume::default() });
         volume.manifest.open(launch.token.0, placement.as_ref(), Shape::default())?;
         if self.is_teller() {
-            ledger.bank().opened(launch, volume.image.accounts);
+            ledger.bank().opened(launch, volume.image.accounts, ledger.repositories().backups_of(&launch.name).len());
         } else {
             ledger.served().rewrote(launch, std::mem::replace(&mut volume.image.disk, launch.token.0));
         }

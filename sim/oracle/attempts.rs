@@ -31,6 +31,7 @@ pub struct Ledger {
     guests: Notes,
     served: served::Notes,
     bank: super::volume_backups::Notes,
+    repositories: super::repositories::Notes,
     /// The violations found.
     pub violations: Violations,
 }
@@ -74,6 +75,11 @@ impl Ledger {
     /// What tellers have booked, and their backups.
     pub(crate) fn bank(&self) -> super::volume_backups::Bank<'_> {
         super::volume_backups::Bank { notes: &self.bank, violations: &self.violations }
+    }
+
+    /// The repositories of backups, and what Cairn has done to them.
+    pub(crate) fn repositories(&self) -> super::repositories::Repositories<'_> {
+        super::repositories::Repositories { notes: &self.repositories, violations: &self.violations }
     }
 
     /// Records the start of an attempt on a host that advertises the resources `has`.

@@ -45,6 +45,7 @@ pub mod promise;
 pub mod quota;
 pub mod recovery;
 pub mod reports;
+pub(crate) mod repositories;
 pub mod revisions;
 pub(crate) mod served;
 pub mod services;

@@ -1,7 +1,7 @@
 //! Oracle: every backup is one moment of its volume, no program stays frozen, and a volume keeps what was written to it.
 //!
 //! A *teller* books the same number into two files at once, again and again. A copy takes time between the two files, so
-//! they differ in a copy that was taken while a teller ran. No node can see these notes, which are also the repository.
+//! they differ in a copy that was taken while a teller ran. No node can see these notes.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -26,8 +26,6 @@ struct Inner {
     bookings: u64,
     /// What each volume must hold.
     volumes: BTreeMap<String, Accounts>,
-    /// The backups of each instance, the oldest first.
-    stored: BTreeMap<String, Vec<Accounts>>,
     /// The last start of each teller.
     starts: BTreeMap<String, Start>,
 }
@@ -52,7 +50,7 @@ impl Bank<'_> {
         self.notes.0.lock().unwrap()
     }
 
-    pub(crate) fn opened(&self, launch: &Launch, accounts: Accounts) {
+    pub(crate) fn opened(&self, launch: &Launch, accounts: Accounts, backups: usize) {
         let inner = &mut *self.lock();
         let Launch { name, volume, .. } = launch;
         let left = inner.volumes.get(volume).copied().unwrap_or_default();
@@ -61,7 +59,6 @@ impl Bank<'_> {
                 .add("a teller finds its accounts", format!("{name} found {accounts:?} on {volume}, not {left:?}"));
         }
         let label = lookup(&launch.env, LABEL).unwrap_or_default();
-        let backups = inner.stored.get(name).map_or(0, Vec::len);
         inner.starts.insert(name.clone(), Start { label, volume: volume.clone(), accounts, backups });
     }
 
@@ -84,14 +81,6 @@ impl Bank<'_> {
             self.violations
                 .add("a backup is one moment", format!("{name} has the debit {debit} and the credit {credit}"));
         }
-    }
-
-    pub(crate) fn store(&self, owner: &str, accounts: Accounts) {
-        self.lock().stored.entry(owner.into()).or_default().push(accounts);
-    }
-
-    pub(crate) fn backups(&self, owner: &str) -> Vec<Accounts> {
-        self.lock().stored.get(owner).cloned().unwrap_or_default()
     }
 
     pub(crate) fn restored(&self, volume: &str, accounts: Accounts) {

@@ -126,6 +126,9 @@ enum Command {
 fn parse_arguments() -> Result<Parsed<Cli>, clap::Error> {
     let given = Vec::from_iter(std::env::args_os());
     let parsed: Parsed<Cli> = parse(&given)?;
+    if matches!(parsed.cli.command, Command::Start(_) | Command::Setup(_) | Command::Snapshot { .. }) {
+        cairn_sys::process::hide_in_arguments(cairn_model::rules::repository::address::password_range);
+    }
     if !matches!(parsed.cli.command, Command::Start(_)) {
         return Ok(parsed);
     }

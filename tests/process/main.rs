@@ -38,6 +38,7 @@ mod printing;
 mod privilege;
 mod problems;
 mod recovery;
+mod repositories;
 mod restores;
 mod routes;
 mod running;

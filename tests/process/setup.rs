@@ -126,17 +126,24 @@ fn failed_or_partial_changes_of_the_backups_change_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     // This stands in for restic and a bucket that has a repository, and takes one key.
-    let script = r#"printf '#!/bin/sh\n[ "$AWS_ACCESS_KEY_ID" = right ]\n' > restic; chmod +x restic"#;
+    let script = r#"cat >restic <<'END'
+#!/bin/sh
+[ "$AWS_ACCESS_KEY_ID" = right ] && printf '{"id":"%064d"}' 0
+END
+chmod +x restic"#;
     assert!(Command::new("sh").args(["-c", script]).current_dir(dir).status().unwrap().success());
     let setup = |key: &str, line: &str| {
         let mut command = node();
         command.args(line.split(' ')).env("HOME", dir).env("XDG_CONFIG_HOME", dir).env("PATH", dir).current_dir(dir);
+        command.envs([("AWS_PROFILE", "foreign"), ("B2_ACCOUNT_KEY", "foreign"), ("OS_PASSWORD", "foreign")]);
         command.env("AWS_ACCESS_KEY_ID", key).output().unwrap()
     };
     let stored = || ["restic.env", "repository"].map(|name| fs::read_to_string(dir.join(SECRETS).join(name)).unwrap());
     assert!(!setup("wrong", "setup s1 --backup-to s3:http://127.0.0.1:1/a").status.success());
-    assert!(setup("right", "setup s1 --backup-to s3:http://127.0.0.1:1/a").status.success());
+    let first = setup("right", "setup s1 --backup-to s3:http://127.0.0.1:1/a");
+    assert!(first.status.success() && text(&first.stdout).contains("for restic: AWS_ACCESS_KEY_ID"), "{first:?}");
     let before = stored();
+    assert!(!before[0].contains("foreign"), "{before:?}");
     assert!(!setup("wrong", "setup s1 --backup-to s3:http://127.0.0.1:1/a").status.success());
     let other = setup("right", "setup w1 --backup-to s3:http://127.0.0.1:1/b");
     assert!(text(&other.stderr).contains("give another --name"), "{other:?}");

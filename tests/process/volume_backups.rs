@@ -58,7 +58,7 @@ impl Site {
         run(&["stop-tasks", "--data-dir", self.dir.path().join(name).to_str().unwrap()]);
     }
 
-    fn command(&self, line: &str) -> Command {
+    pub(super) fn command(&self, line: &str) -> Command {
         let mut command = node();
         command.args(shlex::split(line).unwrap()).env("CAIRN_ENDPOINTS", &self.server.address).current_dir(&self.dir);
         command
@@ -120,6 +120,7 @@ fn a_volume_is_backed_up_while_it_changes_and_restored_after_its_worker_has_died
     assert_eq!(site.read("releases"), "1\n");
     site.cairn(0, "kv put password right");
     site.cairn(0, "job run db.toml --var release=3");
+    site.says(0, "volume maintain db/0", "deleted 1 backup");
     let listed = site.json("volume backups db/0");
     assert_eq!((&listed[0]["id"], &listed[1]["cause"], &listed[2]), (&second, &"update".into(), &Value::Null));
 

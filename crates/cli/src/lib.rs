@@ -45,6 +45,7 @@ mod upload;
 mod vm;
 mod workflow;
 
+pub use self::admin::maintenance::MaintainServers;
 pub use self::command::ClientCommand;
 pub use self::connection::Connection;
 pub use self::failure::Failure;

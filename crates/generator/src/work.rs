@@ -166,7 +166,7 @@ pub(crate) fn put_job(it: &Source<'_, '_>) -> PutJob {
 fn backup_policy(it: &Source<'_, '_>) -> BackupPolicy {
     BackupPolicy {
         schedule: it.text(&["", "* * * * *"]),
-        repository: it.text(&["/a", "/b"]),
+        repository: it.text(&["/a", "/b", "rest:http://u:p@host/", "s3:{key:/bucket}"]),
         env: vec![EnvVar { name: "RESTIC_PASSWORD".into(), value: "p".into() }],
         precedes_updates: it.one_in(2),
         ..default()
@@ -178,7 +178,7 @@ pub(crate) fn run_backup(it: &Source<'_, '_>) -> RunBackup {
     let verb = it.pick(&[BackupVerb::Store, BackupVerb::List, BackupVerb::Restore, BackupVerb::Restore]);
     let request = RunBackup { owner, verb: verb.into(), ..default() };
     if verb == BackupVerb::Store {
-        return request;
+        return RunBackup { accepts_repository: it.one_in(4), ..request };
     }
     RunBackup { worker: it.rarely(3, || worker(it).id), policy: it.one_in(2).then(|| backup_policy(it)), ..request }
 }
@@ -186,6 +186,36 @@ pub(crate) fn run_backup(it: &Source<'_, '_>) -> RunBackup {
 pub(crate) fn schedule_backup(it: &Source<'_, '_>) -> ScheduleBackup {
     let Volume { name, backup, .. } = volume(it);
     ScheduleBackup { volume: name, seen: backup.unwrap_or_default().task, cause: it.below(3) as i32 }
+}
+
+pub(crate) fn report_backup(it: &Source<'_, '_>) -> ReportBackup {
+    let runs_restic = |row: &Task| cairn_model::rules::backup::work(row).is_some() && task::current(row).is_some();
+    let found = it.row(Table::Tasks, runs_restic);
+    let report = BackupReport {
+        number: found.backup_report.as_ref().map_or(0, |report| report.number) + it.below(3),
+        repository_id: it.text(&["", "aa", "aa", "bb"]),
+        is_captured: it.one_in(2),
+        waits_for: it.rarely(4, || "PID 1 on w1".into()),
+        stored: it.one_in(2).then(|| StoredBackup { id: it.text(&["01", "02"]), ..default() }),
+        read_shares: it.some(3, || it.below(28) as u32),
+        is_checked: it.one_in(2),
+        damage: it.one_in(4).then(|| RepositoryDamage { remedy: it.below(4) as i32, ..default() }),
+        missing: it.some(2, || it.text(&["01", "02"])),
+    };
+    ReportBackup { task: found.id, token: task::current(&found).map_or(0, |it| it.token), report: Some(report) }
+}
+
+pub(crate) fn maintain_repository(it: &Source<'_, '_>) -> MaintainRepository {
+    MaintainRepository { owner: backed_up_volume(it).owner(), mode: it.below(4) as i32 }
+}
+
+pub(crate) fn schedule_maintenance(it: &Source<'_, '_>) -> ScheduleMaintenance {
+    let row: Repository = it.row(Table::Repositories, |_| true);
+    ScheduleMaintenance { volume: backed_up_volume(it).name, seen: row.maintenance.unwrap_or_default().task }
+}
+
+fn backed_up_volume(it: &Source<'_, '_>) -> Volume {
+    it.row(Table::Volumes, |row: &Volume| row.backup.is_some())
 }
 
 fn batch_job(it: &Source<'_, '_>) -> JobSpec {

@@ -167,6 +167,18 @@ fn harms_to_addresses(before: &JobSpec, spec: &JobSpec) -> Vec<String> {
     warnings
 }
 
+/// A user who may only view a job gets its backups' address without the password. This takes that of `spec` for it, so that a
+/// comparison shows no change that the user cannot confirm.
+pub fn assume_password(stored: &mut GetJobReply, spec: &JobSpec) {
+    use cairn_model::rules::repository::address::{is_redacted, redacted};
+    let Some(given) = &spec.backup else { return };
+    for policy in stored.versions.iter_mut().filter_map(|version| version.spec.as_mut()?.backup.as_mut()) {
+        if is_redacted(&policy.repository) && policy.repository == redacted(&given.repository) {
+            policy.repository.clone_from(&given.repository);
+        }
+    }
+}
+
 /// Describes the effect of putting a specification, in one sentence.
 pub fn effect(before: Option<&JobSpec>, spec: &JobSpec, reply: &GetJobReply, placed: Option<&PlanJobReply>) -> String {
     let count = |spec: &JobSpec| spec.service.as_ref().map_or(0, |service| service.count);

@@ -93,6 +93,7 @@ tables! {
     Deploys = "deploys",
     Receipts = "receipts",
     AuditIndexes = "audit indexes",
+    Repositories = "repositories",
 }
 
 impl Table {

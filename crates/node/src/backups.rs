@@ -15,6 +15,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 
+pub use crate::api::backups::MAINTAIN_COMMAND;
 use crate::api::backups::lock;
 use crate::{Life, Node};
 
@@ -35,8 +36,19 @@ pub trait Archive {
     /// Writes a backup. It gets its name only once it is verified and durable.
     fn save(&self, client: &Client, name: &str) -> impl Future<Output = Result<(), Fault>>;
 
-    /// Deletes a backup.
-    fn remove(&self, name: &str) -> Result<(), Fault>;
+    /// Takes the backups that the retention does not keep. A directory deletes them, and a repository's maintenance does later.
+    fn expire(&self, names: &[String]);
+}
+
+/// What a member's status says of its backups. The threads of the schedule and of the maintenance share it.
+#[derive(Clone)]
+pub struct Board(Arc<Server>);
+
+impl Board {
+    /// Reads or changes the status.
+    pub fn with<T>(&self, body: impl FnOnce(&mut BackupSchedule) -> T) -> T {
+        body(lock(&self.0).get_or_insert_default())
+    }
 }
 
 /// One member's schedule.
@@ -59,6 +71,16 @@ impl Schedule {
         });
         let prefix = format!("cairn-{}-{}-", node.identity.cluster.hex(), node.identity.id);
         Some(Self { server: server.clone(), client: node.client(TIMEOUT), prefix, every, keep })
+    }
+
+    /// This member's status.
+    pub fn board(&self) -> Board {
+        Board(self.server.clone())
+    }
+
+    /// How the names of this member's backups begin.
+    pub fn prefix(&self) -> &str {
+        &self.prefix
     }
 
     /// Runs until it is dropped.
@@ -84,7 +106,7 @@ impl Schedule {
     }
 
     fn note(&self, change: impl FnOnce(&mut BackupSchedule)) {
-        lock(&self.server).as_mut().map(change);
+        self.board().with(change);
     }
 
     /// Writes a backup if one is due, and returns the pause before the next turn.
@@ -121,13 +143,17 @@ impl Schedule {
     }
 }
 
-/// Deletes all but the newest `keep`.
+/// Gives up all but the newest `keep`.
 fn prune(archive: &impl Archive, found: &mut Vec<(u64, String)>, keep: usize) {
-    for (_, old) in found.drain(..found.len().saturating_sub(keep)) {
-        if let Err(fault) = archive.remove(&old) {
-            tracing::warn!(why = fault.to_string(), "an old backup stays");
-        }
-    }
+    let expired = found.drain(..found.len().saturating_sub(keep));
+    archive.expire(&Vec::from_iter(expired.map(|(_, name)| name)));
+}
+
+/// The names of a member's backups that a retention of `keep` does not keep at the time `now`, in milliseconds.
+pub fn expired(names: Vec<String>, prefix: &str, keep: usize, now: u64) -> Vec<String> {
+    let mut found = dated(names, prefix, now);
+    found.truncate(found.len().saturating_sub(keep));
+    found.into_iter().map(|(_, name)| name).collect()
 }
 
 /// This member's backups with their times, the oldest first. One from the future is left out: it would delay the next, or

@@ -58,6 +58,7 @@ mod propose;
 pub mod query;
 pub mod read;
 mod records;
+mod redaction;
 mod routes;
 pub mod secrets;
 mod space;

@@ -9,12 +9,22 @@ use cairn_state::table::View;
 use cairn_state::{audit, calendar, credential, event, format, job, namespace, network, task, volume, workflow};
 
 use crate::query::Query;
+use crate::redaction;
 
 /// A list of what is in namespaces.
 pub(crate) trait Listing: Send + 'static {
     type Page: Send + 'static;
 
     fn page(&self, rows: &View, is_visible: &dyn Fn(&str) -> bool) -> Result<Self::Page, Fault>;
+
+    /// Takes out of a page what the caller must not see.
+    fn redact(_page: &mut Self::Page, _rights: Rights<'_>) {}
+}
+
+fn page_of<L: Listing>(listing: &L, named: &str, rows: &View, rights: Rights<'_>) -> Result<L::Page, NoAnswer> {
+    let mut page = listing.page(rows, &visibility(named, rows, rights)?)?;
+    L::redact(&mut page, rights);
+    Ok(page)
 }
 
 /// A list of one namespace, or for an empty name of all that the caller may view.
@@ -24,7 +34,7 @@ impl<L: Listing> Query for Within<L> {
     type Answer = L::Page;
 
     fn answer(&self, _: &Head, rows: &View, rights: Rights<'_>) -> Result<L::Page, NoAnswer> {
-        Ok(self.1.page(rows, &visibility(&self.0, rows, rights)?)?)
+        page_of(&self.1, &self.0, rows, rights)
     }
 }
 
@@ -55,7 +65,7 @@ macro_rules! listing {
             type Answer = $page;
 
             fn answer(&self, _: &Head, rows: &View, rights: Rights<'_>) -> Result<$page, NoAnswer> {
-                Ok(self.page(rows, &visibility("", rows, rights)?)?)
+                page_of(self, "", rows, rights)
             }
         }
     };
@@ -65,11 +75,19 @@ listing!(v1::ListTasks => v1::ListTasksReply {
     fn page(&self, rows: &View, is_visible: &dyn Fn(&str) -> bool) -> Result<Self::Page, Fault> {
         task::list_in(rows, self, is_visible)
     }
+
+    fn redact(page: &mut Self::Page, _: Rights<'_>) {
+        page.tasks.iter_mut().for_each(redaction::task);
+    }
 });
 
 listing!(v1::ListJobs => v1::ListJobsReply {
     fn page(&self, rows: &View, is_visible: &dyn Fn(&str) -> bool) -> Result<Self::Page, Fault> {
         job::list_in(rows, self, is_visible)
+    }
+
+    fn redact(page: &mut Self::Page, rights: Rights<'_>) {
+        page.jobs.iter_mut().flat_map(|summary| &mut summary.spec).for_each(|spec| redaction::job(spec, rights));
     }
 });
 

@@ -28,7 +28,7 @@ use crate::budget::Room;
 use crate::deploys::{DeployList, OwnReceipt};
 use crate::listing::{Identify, Tokens, Within};
 use crate::secrets::Comparison;
-use crate::{Answered, Caller, ReadOptions, Server};
+use crate::{Answered, Caller, ReadOptions, Server, redaction};
 
 /// A read-only transaction with at most this many single-key comparisons and operations runs inline, not on the pool.
 const BRIEF_OPERATIONS: usize = 16;
@@ -339,6 +339,7 @@ impl Query for v1::GetTask {
         let Some(task) = found else { return Ok(v1::GetTaskReply::default()) };
         let mut reply = scheduler::explain_task(head, rows, task, self.explain)?;
         reply.choice.iter_mut().for_each(|choice| hide_victims(choice, rights));
+        reply.found.iter_mut().for_each(redaction::task);
         Ok(reply)
     }
 }
@@ -391,6 +392,7 @@ impl Query for v1::GetJob {
         if !reply.is_held {
             cairn_control::routes::add_reachability(head, rows, &mut reply)?;
         }
+        reply.versions.iter_mut().flat_map(|version| &mut version.spec).for_each(|spec| redaction::job(spec, rights));
         Ok(reply)
     }
 }

@@ -12,7 +12,7 @@ use cairn_model::limits::{
     EXIT_MESSAGE_BYTES_MAX, LAUNCH_PATIENCE, LEASE_KILL_GRACE, LOG_GAPS_MAX, OUTPUT_PIECE_BYTES, SERVICE_LASTS,
 };
 use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{Exit, File, Snapshot, TemplateStatus};
+use cairn_model::proto::v1::{BackupReport, Exit, File, Snapshot, TemplateStatus};
 use cairn_model::rules::task;
 use cairn_model::time::Monotonic;
 use tokio::sync::oneshot;
@@ -49,6 +49,8 @@ pub(crate) struct Wanted {
 pub(crate) struct Observed {
     pub(crate) attempts: Vec<Found>,
     pub(crate) templates: BTreeMap<Token, TemplateStatus>,
+    /// Of the attempts that run restic.
+    pub(crate) backups: BTreeMap<Token, BackupReport>,
     /// The blobs that attempts wait for.
     pub(crate) lacking: BTreeMap<Token, Vec<File>>,
     /// The preparation progress of attempts that have all their blobs.
@@ -230,6 +232,14 @@ impl Executor {
             exit.message = cut(&exit.message);
         }
         now.extend(self.not_started.values().cloned());
+        // This follows the listing, so the report of an attempt that has ended is its last.
+        for Wanted { request, .. } in wanted {
+            if request.options.backup.as_ref().is_some_and(|work| work.expected.is_some())
+                && let Some(report) = self.launcher.backup_report(request.launch.token)
+            {
+                observed.backups.insert(request.launch.token, report);
+            }
+        }
         observed.lacking.retain(|token, _| !self.not_started.contains_key(token));
         let templates = self.followers.iter().filter_map(|(token, it)| Some((*token, it.status.clone()?))).collect();
         Ok(Observed { attempts: now, templates, ..observed })

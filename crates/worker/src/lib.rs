@@ -33,6 +33,7 @@ mod offer;
 pub mod offload;
 mod outputs;
 mod paths;
+pub mod repository;
 pub mod resolve;
 mod retention;
 mod rounds;
@@ -71,7 +72,7 @@ pub use self::outputs::{Outputs, outputs};
 use self::transfer::VolumeStore;
 
 /// The capability level of this version's workers, if their launcher has a volume store.
-pub const UNDERSTANDS: u32 = cairn_model::rules::task::SECRETS;
+pub const UNDERSTANDS: u32 = cairn_model::rules::task::REPOSITORIES;
 
 /// What a worker offers to tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

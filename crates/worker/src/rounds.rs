@@ -14,7 +14,8 @@ use cairn_model::limits::{
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{
-    Exit, FilesProgress, Port, ReportAttempt, ReportHealth, Task, TaskPhase, TemplateChange, TemplateStatus,
+    BackupReport, Exit, FilesProgress, Port, ReportAttempt, ReportBackup, ReportHealth, Task, TaskPhase,
+    TemplateChange, TemplateStatus,
 };
 use cairn_model::rules::{credential, network, task};
 use cairn_model::{rules as state, spans};
@@ -32,6 +33,7 @@ pub(crate) struct Round {
     epoch: u64,
     found: Vec<(Task, Found)>,
     templates: BTreeMap<Token, TemplateStatus>,
+    backups: BTreeMap<Token, BackupReport>,
     /// Some attempt waits for its files.
     is_preparing: bool,
     /// The preparation progress that the state does not have yet.
@@ -49,6 +51,8 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     let mut seen = Index(0);
     // The attempts that were reported, and whether as ended.
     let mut told: BTreeMap<Token, bool> = BTreeMap::new();
+    // The number of each attempt's last backup report that got through.
+    let mut backups_told = BTreeMap::new();
     let mut health_told = clock.now();
     let mut causes = health_changes::Causes::default();
     loop {
@@ -64,12 +68,15 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         if clock.now() >= health_told + HEALTH_PERIOD && shared.report_health(&round, &mut causes).await {
             health_told = clock.now();
         }
+        let unreported = shared.report_backups(&round, &mut backups_told).await;
         let Round { epoch, found, is_preparing, .. } = round;
         told.retain(|token, _| found.iter().any(|(_, found)| found.token == *token));
         let period = if found.is_empty() && !is_preparing { WORKER_PERIOD * 10 } else { WORKER_PERIOD };
         let has_ended = |(task, found): &&(Task, Found)| task.instance.is_some() && found.exit.is_some();
         let ended: Vec<Token> = found.iter().filter(has_ended).map(|(_, found)| found.token).collect();
         let news = found.into_iter().filter(|(task, found)| match (&found.exit, told.get(&found.token)) {
+            // The cluster judges the end of a backup by its last report.
+            (Some(_), _) if unreported.contains(&found.token) => false,
             (Some(_), told) => told != Some(&true),
             (None, told) => told.is_none() && task.phase() == TaskPhase::Assigned,
         });
@@ -141,7 +148,7 @@ impl Shared {
         if self.hands.0.send(job).await.is_err() {
             return Ok(Round::default());
         }
-        let Ok(Observed { attempts, templates, lacking, mut progress }) = found.await else {
+        let Ok(Observed { attempts, templates, backups, lacking, mut progress }) = found.await else {
             return Ok(Round::default());
         };
         if let Some(store) = &self.files {
@@ -159,6 +166,7 @@ impl Shared {
             epoch,
             found: attempts.into_iter().map(|found| self.networks.observe(found)).filter_map(of_task).collect(),
             templates,
+            backups,
             is_preparing: !progress.is_empty(),
             progress: tasks.iter().filter_map(news).take(HEALTH_CHANGES_MAX).collect(),
         })
@@ -184,6 +192,28 @@ impl Shared {
             tracing::info!(?refusal, "a change of health did not get through");
         }
         true
+    }
+
+    /// Sends the backup reports that are newer than those in `told`. Returns the attempts whose report needs a retry.
+    async fn report_backups(&self, round: &Round, told: &mut BTreeMap<Token, u64>) -> Vec<Token> {
+        told.retain(|token, _| round.backups.contains_key(token));
+        let news = round.found.iter().filter_map(|(task, found)| {
+            let report = round.backups.get(&found.token).filter(|it| told.get(&found.token) != Some(&it.number))?;
+            let command = ReportBackup { task: task.id, token: found.token.0, report: Some(report.clone()) };
+            Some(async move {
+                (found.token, report.number, self.desired.execute(Kind::ReportBackup(command), WORKER_RENEWAL).await)
+            })
+        });
+        let mut unreported = Vec::new();
+        for (token, number, outcome) in join_all(Vec::from_iter(news)).await {
+            if let Err(Refusal::Failed(why)) = outcome {
+                tracing::info!(%token, why, "a backup's report did not get through");
+                unreported.push(token);
+            } else {
+                told.insert(token, number);
+            }
+        }
+        unreported
     }
 
     /// Reports an attempt as observed in `epoch`. Returns true if the report needs no retry.

@@ -58,6 +58,12 @@ pub async fn describe(store: &VolumeStore, name: String) -> Result<VolumeContent
     store.ask(move |volumes| volumes.contents(&name)).await.map_err(status)
 }
 
+/// Deletes the images and artifacts that nothing uses.
+pub async fn free_caches(store: &VolumeStore) -> Result<cairn_model::proto::v1::FreeCachesReply, Status> {
+    let freed = store.ask(|volumes| volumes.free_caches()).await;
+    freed.map_err(|error| Status::unavailable(format!("cannot delete the unused images: {error}")))
+}
+
 /// Streams a file. Every change of a volume raises its generation first, so one check at the end covers all pieces.
 pub fn pieces(store: VolumeStore, request: ReadVolume) -> BoxStream<'static, Result<VolumePiece, Status>> {
     let piece = |offset, data: Bytes, is_last| VolumePiece { sha256: checksum(offset, &data), offset, data, is_last };

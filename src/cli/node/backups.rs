@@ -1,16 +1,18 @@
-//! The options of scheduled backups, and their thread.
+//! The options of scheduled backups, and their threads.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use age::x25519::Recipient;
 use cairn_cli::units::{Amount, span};
 use cairn_drivers::storage::encrypted;
 use cairn_drivers::storage::repository::Repository;
+use cairn_drivers::storage::restic::Interrupt;
 use cairn_drivers::storage::user_files::free_if_shared;
 use cairn_model::error::{Context as _, Fault};
 use cairn_model::io::{Spawn, Worker, own};
-use cairn_model::rules::backup::check_repository;
+use cairn_model::rules::repository::address;
 use cairn_node::Node;
 use cairn_node::backups::Schedule;
 use clap::Args;
@@ -18,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::config::Config;
-use crate::cli::snapshot::{Directory, InRepository};
+use crate::cli::snapshot::{Directory, InRepository, KnownRepository};
 
 /// A file's name has whole seconds.
 const EVERY: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 24 * 3_600);
@@ -82,7 +84,7 @@ impl Backups {
                     return Err(Fault::new("backup_to needs backup_env, a file with RESTIC_PASSWORD=…"));
                 }
                 (None, Some(address)) => {
-                    check_repository("backup_to", &address).map_err(|reject| Fault::new(reject.to_string()))?;
+                    address::check_filled("backup_to", &address).map_err(|reject| Fault::new(reject.to_string()))?;
                     Destination::Repository(Repository { address, env_file })
                 }
                 (None, None) if keys.is_empty() && every.is_none() && keep.is_none() && !with_blobs => return Ok(None),
@@ -130,27 +132,51 @@ impl Plan {
         if free_if_shared(path, data_dir).is_some() {
             tracing::warn!(path = %path.display(), "backups go to the disk of the data directory, and are lost with it; is a mount missing?");
         }
-        let data_dir = data_dir.into();
+        let schedule = Schedule::new(node, every, keep)?;
+        let interrupts = [Interrupt::default(), Interrupt::default()];
+        let (upkeep_running, upkeep_ended) = oneshot::channel();
         let target = match destination {
             Destination::Directory(dir) => {
-                Target::Directory(Directory { dir, recipients, with_blobs, data_dir, floor })
+                Target::Directory(Directory { dir, recipients, with_blobs, data_dir: data_dir.into(), floor })
             }
-            Destination::Repository(repository) => Target::Repository(InRepository {
-                repository,
-                recipients,
-                data_dir,
-                floor,
-                listing: Default::default(),
-            }),
+            Destination::Repository(repository) => {
+                let known = KnownRepository::new(repository, data_dir, schedule.board(), schedule.prefix(), keep);
+                let upkeep = Upkeep { interrupt: interrupts[1].clone(), _running: upkeep_running };
+                own(spawn, "backup upkeep", upkeep, 1).try_send(known.clone()).ok()?;
+                Target::Repository(InRepository {
+                    known,
+                    interrupt: interrupts[0].clone(),
+                    recipients,
+                    data_dir: data_dir.into(),
+                    floor,
+                    listing: Default::default(),
+                })
+            }
         };
         let (stop, stopping) = oneshot::channel();
         let (_running, ended) = oneshot::channel();
         let thread = own(spawn, "backups", Thread { runtime: Handle::current(), stopping, _running }, 1);
-        thread.try_send((Schedule::new(node, every, keep)?, target)).ok()?;
+        thread.try_send((schedule, target)).ok()?;
         Some(async move {
             drop(stop);
-            let _ = ended.await;
+            // restic removes its lock when it is interrupted.
+            interrupts.iter().for_each(Interrupt::stop);
+            let _ = futures_util::future::join(ended, upkeep_ended).await;
         })
+    }
+}
+
+/// The thread that maintains the repository.
+struct Upkeep {
+    interrupt: Interrupt,
+    _running: oneshot::Sender<()>,
+}
+
+impl Worker for Upkeep {
+    type Job = Arc<KnownRepository>;
+
+    fn run(&mut self, jobs: &mut Vec<Self::Job>) {
+        jobs.drain(..).for_each(|known| known.maintain_until_stopped(&self.interrupt));
     }
 }
 

@@ -48,7 +48,11 @@ impl Archive for Directory {
         Err(Fault::new(format!("{} {lacks}", aside.display())))
     }
 
-    fn remove(&self, name: &str) -> Result<(), Fault> {
-        user_files::remove(&self.dir.join(name)).context(|| "delete a backup".into())
+    fn expire(&self, names: &[String]) {
+        for name in names {
+            if let Err(error) = user_files::remove(&self.dir.join(name)) {
+                tracing::warn!(name, %error, "an old backup stays");
+            }
+        }
     }
 }

@@ -2,9 +2,11 @@
 
 mod blobs;
 mod directory;
+mod download;
 mod file;
 mod offline;
 mod restic;
+mod upkeep;
 
 use std::io::{Cursor, Read, Seek};
 use std::path::{Path, PathBuf};
@@ -28,6 +30,7 @@ use serde_json::json;
 pub(crate) use self::directory::Directory;
 use self::file::{BackupFile, Encryption};
 pub(crate) use self::restic::InRepository;
+pub(crate) use self::upkeep::KnownRepository;
 use crate::os;
 
 /// Bytes between two progress reports.
@@ -61,7 +64,12 @@ pub enum Snapshot {
         after_help = "Example:\n  cairn snapshot download last.backup --from s3:https://s3.example.org/backups \\\n      \
         --env-file secrets/restic.env --identity secrets/backup.key"
     )]
-    Download(restic::Download),
+    Download(download::Download),
+    /// Check the restic repository of the servers' scheduled backups, and delete the expired ones
+    ///
+    /// Each server does this daily by itself, and reads a share of the stored data. Ctrl-C only stops waiting.
+    #[command(after_help = "Examples:\n  cairn snapshot maintain\n  cairn snapshot maintain --read-all")]
+    Maintain(cairn_cli::MaintainServers),
     /// Verify a backup or a snapshot of etcd, and print its revision and size
     #[command(after_help = "Example:\n  cairn snapshot status monday.backup -o json")]
     Status {
@@ -348,6 +356,7 @@ impl Snapshot {
                 print(file, &backup.finish()?, connection.output);
             }
             Self::Download(download) => download.run(connection.output)?,
+            Self::Maintain(maintain) => maintain.run(connection).await?,
             Self::Check { source } => offline::check(source, connection.output)?,
             Self::Salvage(salvage) => salvage.run(connection.output)?,
             Self::Status { source } => match source.verify(&source.identities()?)? {

@@ -7,6 +7,7 @@
 mod bank_member;
 mod format_7;
 mod format_8;
+mod format_9;
 #[path = "../../guests/lab.rs"]
 #[allow(dead_code)] // shared with the tests of guests
 mod lab;

@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub(crate) mod debug;
 mod drain;
 mod host_path;
+pub(crate) mod maintenance;
 pub(crate) mod namespace;
 pub(crate) mod restore;
 pub(crate) mod secret;

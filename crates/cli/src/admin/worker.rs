@@ -6,7 +6,7 @@ use cairn_jobs::worker::WorkerName;
 pub(super) use cairn_jobs::worker::status_name;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{Counted, DeclareDead, Member, MemberRole, Worker, WorkerStatus, reply};
+use cairn_model::proto::v1::{Counted, DeclareDead, FreeCachesReply, Member, MemberRole, Worker, WorkerStatus, reply};
 use cairn_model::rules::member::is_server;
 use cairn_model::rules::scheduling::{self, units_of};
 use cairn_model::rules::task;
@@ -71,6 +71,14 @@ pub enum WorkerCommand {
     /// Undo allow-path
     #[command(after_help = "Example:\n  cairn worker revoke-path nas /srv/media --for shop")]
     RevokePath(PathOfWorker),
+    /// Delete the images and artifacts that nothing uses from a worker's disk
+    ///
+    /// A worker also does this by itself when it needs the space. What was used in the last five minutes stays.
+    #[command(after_help = "Example:\n  cairn worker prune w2")]
+    Prune {
+        /// Name or id of the worker
+        worker: WorkerName,
+    },
     /// Print the certificate of the CA that issues workers' certificates, for scrapers of their metrics
     Ca,
     /// Remove a worker permanently; its node exits, and its volumes are not deleted
@@ -207,6 +215,21 @@ async fn declare_dead(client: &Client, id: NodeId, is_confirmed: bool, output: O
     Ok(())
 }
 
+async fn prune(client: &Client, worker: Worker, output: Output) -> Result<(), Failure> {
+    let (id, title) = (worker.id, scheduling::title(&worker));
+    if worker.understands < task::REPOSITORIES {
+        return Err(Failure::Refused(format!("worker {title} has a version before 0.6; upgrade it first")));
+    }
+    let FreeCachesReply { freed_bytes, recent_bytes } = client.free_caches(id).await?;
+    let mut words = format!("freed {} on worker {title}", bytes_text(freed_bytes));
+    if recent_bytes > 0 {
+        words += &format!("; {} were used in the last five minutes, and stay", bytes_text(recent_bytes));
+    }
+    let document = json!({ "id": id, "freed_bytes": freed_bytes, "recent_bytes": recent_bytes });
+    output::told(output, &document, &[id.to_string(), freed_bytes.to_string()], format_args!("{words}"));
+    Ok(())
+}
+
 /// The row for scripts, with what only people read.
 fn table_row(listed @ (worker, _): &Listed) -> Vec<String> {
     let mut row = worker_row(listed);
@@ -246,6 +269,7 @@ impl WorkerCommand {
                 return path.set(&client, access, connection.output).await;
             }
             Self::RevokePath(path) => return path.set(&client, Access::None, connection.output).await,
+            Self::Prune { worker } => return prune(&client, find(&client, worker).await?.0, connection.output).await,
             Self::Ca => {
                 let pem = client.authorities().await?.workers;
                 match connection.output {

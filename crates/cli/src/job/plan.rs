@@ -169,12 +169,16 @@ pub(crate) fn changed_keys(before: &JobSpec, spec: &JobSpec) -> Vec<String> {
 pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(), Failure> {
     let client = super::client_for(connection, &mut spec)?;
     let spec = &spec;
-    let reply = client.get_job(&spec.name).await?;
+    let mut reply = client.get_job(&spec.name).await?;
+    cairn_jobs::change::assume_password(&mut reply, spec);
     let spec = &as_stored(spec.clone(), &reply);
     let before = reply.job.is_some().then(|| newest(&reply));
-    let (old, new) = (before.as_ref().map(flat).unwrap_or_default(), flat(spec));
-    let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
-    let changes: Vec<_> = paths.into_iter().filter(|path| old.get(*path) != new.get(*path)).collect();
+    let (mut old, mut new) = (before.as_ref().map(flat).unwrap_or_default(), flat(spec));
+    let paths: BTreeSet<String> = old.keys().chain(new.keys()).cloned().collect();
+    let changes: Vec<_> = paths.iter().filter(|path| old.get(*path) != new.get(*path)).collect();
+    for shown in [&mut old, &mut new].into_iter().filter_map(|side| side.get_mut("backup.repository")) {
+        *shown = cairn_model::rules::repository::address::redacted(shown);
+    }
     if let Some(before) = &before {
         let is_live = reply.instances.iter().any(|task| !is_ended(task));
         check_change(before, spec, is_live).map_err(|reject| Failure::Refused(reject.to_string()))?;

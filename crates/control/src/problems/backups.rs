@@ -1,4 +1,4 @@
-//! Backups of volumes that have failed, are overdue, or cannot work.
+//! Backups of volumes that have failed, are overdue, or cannot work; and repositories that are damaged or not maintained.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use cairn_model::proto::v1::{Job, JobSpec, Volume};
 use cairn_model::rules::schedule::Schedule;
 use cairn_model::time::WallTime;
 use cairn_state::table::View;
-use cairn_state::volume::backups::{busy_repository, is_covered, status};
+use cairn_state::volume::backups::{is_covered, is_running, live_task, status};
+use cairn_state::volume::repositories::{self, maintenance};
 use cairn_state::{volume, worker};
 
 /// A backup is never overdue sooner after its time: it may wait for others to the same repository.
@@ -22,17 +23,32 @@ pub(super) fn of_job(rows: &View, job: &Job, spec: &JobSpec, now: WallTime) -> R
     let Some(policy) = &spec.backup else { return Ok(None) };
     let schedule = Schedule::read(&policy.schedule, &policy.timezone).ok();
     for volume in volume::of_job(rows, job)? {
+        let owner = volume.owner();
+        let status = status(&volume);
+        if let Some(stored) = status.stored.as_ref().filter(|stored| stored.is_missing) {
+            return Ok(Some(format!(
+                "has lost the newest backup of {owner}: its repository lacks {}. To take another: cairn volume backup {owner}",
+                stored.id
+            )));
+        }
         if !is_covered(rows, job, spec, &volume)? {
             continue;
         }
-        let owner = volume.owner();
-        let status = status(&volume);
         let home = NodeId(volume.home);
         let retry = format!("To try now: cairn volume backup {owner}");
         if worker::find(rows, home)?.is_some_and(|it| !it.features.iter().any(|feature| feature == RESTIC)) {
             return Ok(Some(format!(
                 "cannot back up {owner}: install restic on worker {}",
                 worker::title_of(rows, home)?
+            )));
+        }
+        if let Some(task) = live_task(rows, &volume)?
+            && let Some(holder) = task.backup_report.map(|report| report.waits_for).filter(|it| !it.is_empty())
+            && Duration::from_millis(now.0.saturating_sub(task.submitted_at_ms)) >= LATE_MIN
+        {
+            return Ok(Some(format!(
+                "cannot back up {owner}: the repository is locked by {holder}. See: cairn task logs {}",
+                task.id
             )));
         }
         if status.failed_task > 0 {
@@ -47,13 +63,26 @@ pub(super) fn of_job(rows: &View, job: &Job, spec: &JobSpec, now: WallTime) -> R
     Ok(None)
 }
 
+/// What is wrong with the repository of a job's backups, as the end of a sentence about the job.
+pub(super) fn of_repository(rows: &View, job: &Job, spec: &JobSpec, now: WallTime) -> Result<Option<String>, Fault> {
+    let Some(policy) = &spec.backup else { return Ok(None) };
+    for volume in volume::of_job(rows, job)? {
+        if let Some(row) = repositories::find(rows, &job.name, &policy.repository, volume.home)?
+            && let Some(text) = maintenance(&row).problem(&format!("cairn volume maintain {}", volume.owner()), now)
+        {
+            return Ok(Some(format!("has its backups in a repository that {text}")));
+        }
+    }
+    Ok(None)
+}
+
 /// The first scheduled time without a backup, if that is overdue.
 fn missed_time(schedule: &Schedule, volume: &Volume, now: WallTime) -> Option<WallTime> {
     let status = volume.backup.as_ref().filter(|status| status.policy != 0)?;
     let first = schedule.next(WallTime(status.stored_ms.max(status.since_ms)))?;
     let late = Duration::from_millis(now.0.saturating_sub(first.0));
     let has_missed_two = schedule.next(first).is_some_and(|second| second <= now);
-    let is_overdue = has_missed_two && late >= LATE_MIN || busy_repository(volume).is_none() && late >= LATE_MAX;
+    let is_overdue = has_missed_two && late >= LATE_MIN || !is_running(volume) && late >= LATE_MAX;
     is_overdue.then_some(first)
 }
 

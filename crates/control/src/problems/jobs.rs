@@ -64,8 +64,10 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
             if is_running && !job.stopped {
                 found.extend(retrying.remove(name).or(rules.overrun(&job)?).map(|text| (Kind::JobStalled, text)));
             }
-            let backups = super::backups::of_job(rows, &job, &spec, calendar::at(head, now).unwrap_or_default())?;
-            found.extend(backups.map(|text| (Kind::VolumeBackup, text)));
+            let today = calendar::at(head, now).unwrap_or_default();
+            found.extend(super::backups::of_job(rows, &job, &spec, today)?.map(|text| (Kind::VolumeBackup, text)));
+            let repository = super::backups::of_repository(rows, &job, &spec, today)?;
+            found.extend(repository.map(|text| (Kind::BackupRepository, text)));
             found.extend(rules.stalled_order(&job)?.map(|text| (Kind::ServiceImpaired, text)));
             if let Some((count, task)) = waiting.remove(&(namespace.clone(), name.clone()))
                 && found.iter().all(|(kind, _)| *kind != Kind::ServiceDegraded)

@@ -49,7 +49,8 @@ impl Findings {
         if cairn_state::restore::is_held(head) {
             // No worker is registered and nothing is placed, for this one reason.
             findings.problems.retain(|it| {
-                !matches!(it.kind, Kind::WorkerOffline | Kind::TasksWait | Kind::ServiceDegraded | Kind::VolumeBackup)
+                let is_of_backups = matches!(it.kind, Kind::VolumeBackup | Kind::BackupRepository);
+                !is_of_backups && !matches!(it.kind, Kind::WorkerOffline | Kind::TasksWait | Kind::ServiceDegraded)
             });
             let text = "The cluster is held after a restore, and starts nothing. See: cairn restore status".to_owned();
             findings.problems.push(Problem::new(Kind::RestoreHeld, Subject::Member, "cluster", text));

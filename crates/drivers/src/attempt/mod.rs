@@ -57,6 +57,7 @@ const LAUNCH: &str = "launch.json";
 const DEADLINE: &str = "deadline";
 const STOP: &str = "stop";
 const EXIT: &str = "exit.json";
+const BACKUP_REPORT: &str = "backup.json";
 /// Reserves space for [`EXIT`] on a disk that fills up.
 const SPARE: &str = "spare";
 
@@ -259,6 +260,16 @@ fn decode_number(text: &str) -> Option<u64> {
     // The oldest nodes replaced the whole file, and wrote the number once.
     let (first, second) = text.trim_end().split_once('\n').unwrap_or((text, text));
     (first == second).then(|| first.parse().ok())?
+}
+
+/// The report is as durable as the exit that follows it.
+pub(crate) fn write_backup_report(dir: &Path, report: &cairn_model::proto::v1::BackupReport) -> io::Result<()> {
+    crate::storage::atomic::replace(dir, BACKUP_REPORT, &serde_json::to_vec(report)?, true)
+}
+
+/// `None` until the attempt has written one.
+pub(crate) fn read_backup_report(dir: &Path) -> Option<cairn_model::proto::v1::BackupReport> {
+    serde_json::from_slice(&fs::read(dir.join(BACKUP_REPORT)).ok()?).ok()
 }
 
 #[cfg(test)]

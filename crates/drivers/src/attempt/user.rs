@@ -54,6 +54,15 @@ impl LaunchFile {
         self.confinement.is_some() || self.is_sandboxed
     }
 
+    /// In the shim's child: the value of one of the task's variables, which may be a secret.
+    pub(crate) fn variable(&self, name: &str) -> Option<String> {
+        match self.secrets.iter().position(|secret| secret == name) {
+            Some(index) if self.hides_variables() => std::env::var(secret_variable(index)).ok(),
+            Some(_) => std::env::var(name).ok(),
+            None => cairn_model::io::lookup(&self.env, name),
+        }
+    }
+
     /// The groups that its user is a member of.
     pub(crate) fn groups(&self, user: &User) -> io::Result<Vec<Gid>> {
         match self.confinement {

@@ -30,7 +30,7 @@ use cairn_model::io::{
 };
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{
-    ExecInput, ExecOutput, Exit, OrderResult, Resources, Snapshot, VmStatus, VolumeOrder, WorkerReading,
+    BackupReport, ExecInput, ExecOutput, Exit, OrderResult, Resources, Snapshot, VmStatus, VolumeOrder, WorkerReading,
 };
 use cairn_model::rules::{network, template};
 use cairn_model::time::Monotonic;
@@ -129,8 +129,8 @@ impl Shims {
             tracing::warn!(dir = %dir.display(), %error, "other users may be able to read the tasks' files");
         }
         let blobs = Arc::new(BlobDir::new(dir.parent().unwrap_or(&dir)));
-        let volumes = Arc::new(VolumeDir::new(dir.parent().unwrap_or(&dir)));
         let prepared = blobs.prepared.clone();
+        let volumes = Arc::new(VolumeDir::new(dir.parent().unwrap_or(&dir)).with_caches(prepared.clone()));
         let bridges = Arc::new(Bridges::new(&dir));
         let (installed, users, authority, firecracker, exits, unusable, inner) = Default::default();
         let trials = Once::new();
@@ -470,6 +470,9 @@ impl Launcher for Shims {
         self.trials.call_once(|| {
             let _ = self.bridges.claim();
             self.prepared.leftovers().into_iter().for_each(remove_in_background);
+            if let Err(error) = crate::storage::space::serve(self.dir.parent().unwrap_or(&self.dir), &self.prepared) {
+                tracing::warn!(%error, "unused images will not be evicted for volumes");
+            }
             let (machine, unusable) = (self.machine(), self.unusable.clone());
             if std::thread::Builder::new().spawn(move || unusable.set(driver::try_all(&machine))).is_err() {
                 let _ = self.unusable.set(driver::try_all(&self.machine()));
@@ -523,6 +526,10 @@ impl Launcher for Shims {
 
     fn vm_status(&self, token: Token) -> Option<VmStatus> {
         attempt::vm::read_report(&self.dir_of(token)).map(|report| report.status)
+    }
+
+    fn backup_report(&self, token: Token) -> Option<BackupReport> {
+        attempt::read_backup_report(&self.dir_of(token))
     }
 
     fn type_keys(&self, token: Token, keys: &[u8]) -> io::Result<()> {

@@ -27,6 +27,8 @@ pub(super) const EXEC_FAILED: i32 = 127;
 const BESIDE: &str = "CAIRN_SHIM_PROBE";
 /// Its value if the child's standard input is to be its controlling terminal.
 const WITH_TERMINAL: &str = "terminal";
+/// The variable in which a child gets the address of a repository, for restic.
+const ADDRESS: &str = "CAIRN_SHIM_ADDRESS";
 
 /// The command that starts the attempt's program, in a new process group.
 pub(crate) fn program(attempt: &Attempt, cgroup: Option<&Path>) -> Command {
@@ -43,6 +45,13 @@ pub(crate) fn beside(attempt: &Attempt, cgroup: Option<&Path>, words: &[String],
         true => command.env(BESIDE, WITH_TERMINAL),
         false => command.env(BESIDE, "1").process_group(0),
     };
+    command
+}
+
+/// Like [`beside`], for restic. The address may have a password, so it is no argument.
+pub(crate) fn restic(attempt: &Attempt, words: &[String], address: &str) -> Command {
+    let mut command = beside(attempt, None, words, false);
+    command.env(ADDRESS, address);
     command
 }
 
@@ -131,6 +140,9 @@ fn prepare(attempt: Attempt, command: &[String], is_probe: bool) -> Result<Comma
     };
     program.env_remove(GROUP).env_remove(BESIDE);
     surroundings::enter(&mut program, &attempt, is_probe)?;
+    if is_probe && let Some(address) = std::env::var_os(ADDRESS) {
+        program.env_remove(ADDRESS).env(crate::storage::restic::ADDRESS_VARIABLE, address);
+    }
     if !is_probe && attempt.launch.proxy.is_some() {
         program.envs(super::proxy::variables(std::process::id()));
     }

@@ -58,9 +58,9 @@ pub(super) fn lacking_bytes(dir: &Path, bytes: u64) -> io::Result<u64> {
     Ok(bytes.saturating_add(SPARE).saturating_sub(space(dir)?.0))
 }
 
-/// How many more bytes the file system of `dir` can take.
-pub(super) fn room(dir: &Path) -> io::Result<u64> {
-    Ok(space(dir)?.0.saturating_sub(SPARE))
+/// How many more bytes the file system of `dir` can take, once `evictable` bytes are freed.
+pub(super) fn room(dir: &Path, evictable: u64) -> io::Result<u64> {
+    Ok(space(dir)?.0.saturating_add(evictable).saturating_sub(SPARE))
 }
 
 /// Checks that the file system of `dir` has room for `bytes` more.

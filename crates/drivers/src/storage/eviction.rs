@@ -12,10 +12,17 @@ pub(super) struct Cached {
     pub(super) path: PathBuf,
 }
 
+impl Cached {
+    /// Whether it was last used more than [`CACHE_GRACE`] ago.
+    pub(super) fn is_idle(&self) -> bool {
+        self.used.elapsed().is_ok_and(|idle| idle >= CACHE_GRACE)
+    }
+}
+
 /// The least recently used entries beyond [`FILES_BYTES_KEPT`], or more if that frees the bytes that the disk lacks.
 /// Those that were used within [`CACHE_GRACE`] stay, and do not count.
 pub(super) fn victims(mut entries: Vec<Cached>, lacking_bytes: u64) -> Vec<PathBuf> {
-    entries.retain(|entry| entry.used.elapsed().is_ok_and(|idle| idle >= CACHE_GRACE));
+    entries.retain(Cached::is_idle);
     entries.sort();
     let idle: u64 = entries.iter().map(|entry| entry.bytes).sum();
     let mut excess = idle.saturating_sub(FILES_BYTES_KEPT).max(if lacking_bytes <= idle { lacking_bytes } else { 0 });

@@ -22,6 +22,7 @@ pub mod restic;
 pub(crate) mod scratch;
 pub mod sealing;
 mod sizes;
+pub(crate) mod space;
 pub mod tree;
 mod uncached;
 pub mod user_files;

@@ -12,6 +12,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -56,20 +57,25 @@ impl Recipe {
     }
 }
 
+/// By key: `None` while the entry is being made, or why and when that has failed.
+type Jobs = BTreeMap<String, Option<(String, Instant)>>;
+
 pub(crate) struct PreparedDir {
     dir: PathBuf,
     /// The directory of blobs.
     files: PathBuf,
     /// The entries that are being made, or have just failed. The lock also keeps eviction from an entry that is found.
-    jobs: Mutex<BTreeMap<String, Option<(String, Instant)>>>,
+    jobs: Mutex<Jobs>,
     /// Set on a server, which may have the only copy of a blob.
     needed: Mutex<Option<NeededBlobs>>,
+    evictable: AtomicU64,
 }
 
 impl PreparedDir {
     /// Opens the cache in a data directory. It is created on first use.
     pub(crate) fn new(data_dir: &Path, files: PathBuf) -> Self {
-        Self { dir: data_dir.join("prepared"), files, jobs: Mutex::default(), needed: Mutex::default() }
+        let (jobs, needed, evictable) = Default::default();
+        Self { dir: data_dir.join("prepared"), files, jobs, needed, evictable }
     }
 
     /// The directories that an earlier process has left unfinished.
@@ -92,7 +98,7 @@ impl PreparedDir {
         Ok(tempfile::Builder::new().suffix(&format!(".{PARTIAL}")).tempdir_in(&self.dir)?.keep())
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Option<(String, Instant)>>> {
+    fn lock(&self) -> MutexGuard<'_, Jobs> {
         self.jobs.lock().expect("no code panics while it holds the jobs")
     }
 
@@ -166,22 +172,26 @@ impl PreparedDir {
         });
     }
 
-    /// Makes room for an entry or a blob of `bytes` bytes, at the cost of both kinds.
-    pub(super) fn evict(&self, bytes: u64) -> io::Result<()> {
+    /// The entries that no attempt uses, and all blobs. The caller holds the lock of the jobs.
+    fn candidates(&self) -> Vec<Cached> {
         let unused = |path: PathBuf| {
             let entry =
                 File::open(&path).ok().filter(|entry| path.extension().is_none() && entry.try_lock().is_ok())?;
             let bytes = fs::read_to_string(path.join(BYTES)).ok()?.parse().ok()?;
             Some(Cached { used: entry.metadata().ok()?.modified().ok()?, bytes, path })
         };
-        let jobs = self.lock();
         let blob = |path: PathBuf| {
             let found = path.metadata().ok()?;
             Some(Cached { used: found.modified().ok()?, bytes: found.len(), path })
         };
         let paths = |dir| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        let mut entries: Vec<Cached> =
-            paths(&self.dir).filter_map(unused).chain(paths(&self.files).filter_map(blob)).collect();
+        paths(&self.dir).filter_map(unused).chain(paths(&self.files).filter_map(blob)).collect()
+    }
+
+    /// Makes room for `bytes` bytes, at the cost of entries and blobs.
+    pub(super) fn evict(&self, bytes: u64) -> io::Result<()> {
+        let jobs = self.lock();
+        let mut entries = self.candidates();
         let lacking = lacking_bytes(if self.files.exists() { &self.files } else { &self.dir }, bytes)?;
         // Listing the needed blobs reads all jobs, so it is left out while nothing has to go.
         let is_short = lacking > 0 || !victims(entries.clone(), 0).is_empty();
@@ -189,12 +199,45 @@ impl PreparedDir {
             return Ok(());
         }
         self.spare_needed(&mut entries);
-        let (blobs, victims): (Vec<_>, Vec<_>) =
-            victims(entries, lacking).into_iter().partition(|path| path.starts_with(&self.files));
+        self.remove(jobs, victims(entries, lacking))
+    }
+
+    /// Evicts all that may be evicted.
+    pub(super) fn evict_all(&self) -> io::Result<v1::FreeCachesReply> {
+        let jobs = self.lock();
+        let mut entries = self.candidates();
+        self.spare_needed(&mut entries);
+        let (idle, recent): (Vec<_>, Vec<_>) = entries.into_iter().partition(Cached::is_idle);
+        let [freed_bytes, recent_bytes] = [&idle, &recent].map(|all| all.iter().map(|entry| entry.bytes).sum());
+        self.remove(jobs, idle.into_iter().map(|entry| entry.path).collect())?;
+        self.evictable.store(0, Ordering::Relaxed);
+        Ok(v1::FreeCachesReply { freed_bytes, recent_bytes })
+    }
+
+    /// Takes entries and blobs away under the lock of the jobs, and deletes the entries' files after it.
+    fn remove(&self, jobs: MutexGuard<'_, Jobs>, paths: Vec<PathBuf>) -> io::Result<()> {
+        let (blobs, entries): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| path.starts_with(&self.files));
         blobs.iter().try_for_each(fs::remove_file)?;
-        victims.iter().try_for_each(|path| fs::rename(path, path.with_extension(PARTIAL)))?;
+        entries.iter().try_for_each(|path| fs::rename(path, path.with_extension(PARTIAL)))?;
         drop(jobs);
-        victims.iter().try_for_each(|path| remove_all(&path.with_extension(PARTIAL)))
+        entries.iter().try_for_each(|path| remove_all(&path.with_extension(PARTIAL)))
+    }
+
+    /// What an eviction could free for volumes, as of the last measurement. It does not block.
+    pub(super) fn evictable_bytes(&self) -> u64 {
+        self.evictable.load(Ordering::Relaxed)
+    }
+
+    /// Nothing counts unless the caches share their disk with the volumes.
+    pub(super) fn measure_evictable(&self, shares_disk: bool) {
+        let jobs = self.lock();
+        let mut entries = if shares_disk { self.candidates() } else { Vec::new() };
+        drop(jobs);
+        entries.retain(Cached::is_idle);
+        if !entries.is_empty() {
+            self.spare_needed(&mut entries);
+        }
+        self.evictable.store(entries.iter().map(|entry| entry.bytes).sum(), Ordering::Relaxed);
     }
 }
 

@@ -23,7 +23,7 @@ use nix::unistd::{Whence, lseek};
 use ring::digest::{SHA256, digest};
 
 use super::atomic::replace;
-use super::blobs::check_space;
+use super::space::make_room;
 use super::volumes::{NEW, optional, sync_dir};
 
 pub(crate) const RAW_DISK: &str = "disk.raw";
@@ -112,7 +112,7 @@ impl RawVolume {
     /// Creates the empty files to which the hypervisor saves the memory, if there is room for the whole snapshot.
     pub(crate) fn begin(&self, tag: &str, memory_bytes: u64, with_disk: bool) -> io::Result<()> {
         let disk_bytes = if with_disk { fs::metadata(self.disk())?.blocks() * 512 } else { 0 };
-        check_space(&self.0, memory_bytes + disk_bytes)?;
+        make_room(&self.0, memory_bytes + disk_bytes)?;
         let create = |path: PathBuf| File::create_new(&path).and_then(|_| self.share(&path));
         [MEMORY, STATE].into_iter().try_for_each(|part| create(self.path(tag, part)))
     }

@@ -1,71 +1,68 @@
 //! The backups of servers in a restic repository. Each is a snapshot of one flat directory, with the tags [`TAG`] and
 //! `name=NAME`; that is a stored format. restic stores a file that several snapshots have only once.
 
+use std::fmt;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
-use super::restic::{Restic, Snapshot};
+use cairn_model::io::restic::Result;
+use cairn_model::rules::repository::address;
+
+use super::restic::{ADDRESS_VARIABLE, Interrupt, Program, failure};
 
 /// The tag of all backups of servers.
 pub const TAG: &str = "cairn-cluster";
 
 /// A repository, and how to get access to it.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Repository {
     /// As restic's `--repo` takes it.
     pub address: String,
-    /// A file with lines `NAME=VALUE` for restic. It is read for each call, so that credentials can change.
+    /// A file with lines `NAME=VALUE` for restic. It is read for each procedure, so that credentials can change.
     pub env_file: Option<PathBuf>,
 }
 
+/// A debug bundle has this.
+impl fmt::Debug for Repository {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let address = address::redacted(&self.address);
+        f.debug_struct("Repository").field("address", &address).field("env_file", &self.env_file).finish()
+    }
+}
+
+/// Stores the files of restic's working directory as one backup.
+///
+/// # Errors
+/// See [`Program::backup`].
+pub fn store(restic: &Program<'_>, name: &str) -> Result<()> {
+    let host = name.rsplit_once('-').map_or(name, |(member, _)| member);
+    let arguments = ["--force", "--host", host, "--tag", &format!("{TAG},name={name}"), "."];
+    restic.backup(&arguments, &mut |_| Ok(())).map(drop)
+}
+
+/// Passes each file of a backup to `each`, with its name, in the order of the names.
+///
+/// # Errors
+/// See [`Program::dump`].
+pub fn read(
+    restic: &Program<'_>,
+    id: &str,
+    locks: bool,
+    each: &mut dyn FnMut(&str, &mut dyn Read) -> io::Result<()>,
+) -> Result<()> {
+    restic.dump(id, "/", locks, &mut |pipe| {
+        for member in tar::Archive::new(&mut *pipe).entries()? {
+            let mut member = member?;
+            let name = member.path()?.file_name().unwrap_or_default().display().to_string();
+            each(&name, &mut member)?;
+        }
+        io::copy(pipe, &mut io::sink()).map(drop)
+    })
+}
+
 impl Repository {
-    /// The backups, the oldest first. Their tag `name` has their names. `cache` is a directory for restic.
-    ///
-    /// The repository is never created here: three servers would do so at once, and a missing mount would go unnoticed.
-    pub fn list(&self, cache: &Path) -> io::Result<Vec<Snapshot>> {
-        let restic = self.restic(cache, None)?;
-        restic.open().map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => io::Error::other(format!("{error}; if it does not exist yet: restic init")),
-            _ => error,
-        })?;
-        restic.snapshots(TAG)
-    }
-
-    /// Checks that the repository can be opened, or creates it. Returns whether it is new.
-    pub fn open_or_create(&self, cache: &Path) -> io::Result<bool> {
-        self.restic(cache, None)?.open_or_create()
-    }
-
-    /// Stores the files of a directory.
-    pub fn store(&self, cache: &Path, name: &str, dir: &Path) -> io::Result<()> {
-        let host = name.rsplit_once('-').map_or(name, |(member, _)| member);
-        let arguments = ["backup", "--quiet", "--force", "--host", host, "--tag", &format!("{TAG},name={name}"), "."];
-        self.restic(cache, Some(dir))?.run(&arguments, &mut |_| Ok(())).map(drop)
-    }
-
-    /// Deletes a backup, and the data that no other has.
-    pub fn remove(&self, cache: &Path, id: &str) -> io::Result<()> {
-        self.restic(cache, None)?.run(&["forget", "--quiet", "--prune", id], &mut |_| Ok(())).map(drop)
-    }
-
-    /// Passes each file of a backup to `each`, with its name, in the order of the names.
-    pub fn read(
-        &self,
-        cache: &Path,
-        id: &str,
-        each: &mut dyn FnMut(&str, &mut dyn Read) -> io::Result<()>,
-    ) -> io::Result<()> {
-        self.restic(cache, None)?.dump(id, "/", &mut |pipe| {
-            for member in tar::Archive::new(&mut *pipe).entries()? {
-                let mut member = member?;
-                let name = member.path()?.file_name().unwrap_or_default().display().to_string();
-                each(&name, &mut member)?;
-            }
-            io::copy(pipe, &mut io::sink()).map(drop)
-        })
-    }
-
     /// The variables in the file.
     pub fn variables(&self) -> io::Result<Vec<(String, String)>> {
         let Some(path) = &self.env_file else { return Ok(Vec::new()) };
@@ -74,20 +71,33 @@ impl Repository {
             .map_err(|why| io::Error::other(format!("{}: {why}", path.display())))
     }
 
-    fn restic<'a>(&self, cache: &Path, dir: Option<&'a Path>) -> io::Result<Restic<'a>> {
-        let variables = self.variables()?;
-        let launch = move |words: &[String]| {
+    /// The program for this repository, which prints its warnings. `cache` is a directory for it, and it runs in `dir`.
+    ///
+    /// # Errors
+    /// The file of variables cannot be read.
+    pub fn program<'a>(&self, cache: &Path, dir: Option<&'a Path>) -> Result<Program<'a>> {
+        let variables = self.variables().map_err(failure)?;
+        let launch = move |words: &[String], address: &str| {
             let mut command = Command::new(&words[0]);
             command.args(&words[1..]).envs(variables.clone()).current_dir(dir.unwrap_or(Path::new(".")));
+            command.env(ADDRESS_VARIABLE, address).env_remove("RESTIC_REPOSITORY_FILE");
             command
         };
-        let cache = std::path::absolute(cache)?.display().to_string();
-        Ok(Restic { repository: self.address.clone(), cache, launch: Box::new(launch) })
+        Ok(Program {
+            address: self.address.clone(),
+            cache: std::path::absolute(cache).map_err(failure)?.display().to_string(),
+            options: Vec::new(),
+            scratch: None,
+            launch: Box::new(launch),
+            say: Arc::new(|line| cairn_sys::terminal::stderr::tell(format_args!("{line}"))),
+            publish: Box::new(|_| {}),
+            interrupt: Interrupt::default(),
+        })
     }
 }
 
 /// Reads what a shell could source, without expansions. An error quotes nothing, because the file has passwords.
-fn parse_variables(text: &str) -> Result<Vec<(String, String)>, String> {
+fn parse_variables(text: &str) -> std::result::Result<Vec<(String, String)>, String> {
     let mut variables = Vec::new();
     for (number, line) in (1..).zip(text.replace("\r\n", "\n").split(['\n', '\r']).map(str::trim)) {
         if line.is_empty() || line.starts_with('#') {

@@ -33,10 +33,12 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::activity::{Activity, Pass};
 use super::atomic::replace;
-use super::blobs::{check_space, plain, room};
+use super::blobs::{plain, room};
 use super::listings::Listings;
+use super::prepared::PreparedDir;
 use super::raw::{RAW_DISK, RawVolume, is_snapshot_file};
 use super::sizes::Sizes;
+use super::space::make_room;
 use super::tree::{Layout, source, target};
 use crate::storage::image;
 use crate::storage::removal::remove_all;
@@ -81,6 +83,7 @@ pub(crate) struct VolumeDir {
     listings: Listings,
     activity: Activity,
     sizes: Sizes,
+    caches: Option<Arc<PreparedDir>>,
 }
 
 /// Whether a file of a volume is a kernel or an initial ramdisk.
@@ -234,11 +237,17 @@ impl VolumeDir {
             listings: Listings::default(),
             activity: Activity::default(),
             sizes: Sizes::default(),
+            caches: None,
         };
         for interrupted in volumes.with_extension(REMOVED) {
             let _ = std::thread::Builder::new().spawn(move || remove_all(&interrupted));
         }
         volumes
+    }
+
+    /// Counts what these caches can give up as room for volumes.
+    pub(crate) fn with_caches(self, caches: Arc<PreparedDir>) -> Self {
+        Self { caches: Some(caches), ..self }
     }
 
     fn with_extension(&self, extension: &str) -> Vec<PathBuf> {
@@ -471,7 +480,7 @@ impl Volumes for VolumeDir {
         self.forget_transfer(&partial);
         optional(remove_all(&partial))?;
         create_parent(&self.path)?;
-        check_space(&self.path, manifest.used_bytes)?;
+        make_room(&self.path, manifest.used_bytes)?;
         fs::create_dir(&partial)?;
         for file in contents.files.iter().filter(|file| !tree::is_stream(&file.name)) {
             File::create(partial.join(data_file(&file.name)?))?.set_len(file.bytes)?;
@@ -481,7 +490,7 @@ impl Volumes for VolumeDir {
     }
 
     fn receive(&self, name: &str, file: &VolumeFile, offset: u64, data: &[u8]) -> io::Result<()> {
-        check_space(&self.path, data.len() as u64)?;
+        make_room(&self.path, data.len() as u64)?;
         let partial = self.partial(name)?;
         if tree::is_stream(&file.name) {
             return target::write(&partial.join(DATA), &*self.received(&partial)?, offset, data);
@@ -514,9 +523,15 @@ impl Volumes for VolumeDir {
     }
 
     fn room(&self) -> Option<u64> {
-        let room = room(&self.path).or_else(|_| room(self.path.parent().unwrap_or(&self.path))).ok()?;
+        let evictable = self.caches.as_ref().map_or(0, |caches| caches.evictable_bytes());
+        let room =
+            room(&self.path, evictable).or_else(|_| room(self.path.parent().unwrap_or(&self.path), evictable)).ok()?;
         // A value that changes with every write would keep this worker's renewals from sharing a command.
         Some(room - room % ROOM_STEP_BYTES)
+    }
+
+    fn free_caches(&self) -> io::Result<cairn_model::proto::v1::FreeCachesReply> {
+        self.caches.as_ref().map_or(Ok(Default::default()), |caches| caches.evict_all())
     }
 
     fn files_handled(&self) -> u64 {

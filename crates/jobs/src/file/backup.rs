@@ -24,7 +24,7 @@ pub(super) struct BackupFile {
     run: String,
     /// IANA time zone of the schedule. Default: UTC.
     timezone: String,
-    /// Repository of restic, such as `s3:https://s3.example.org/backups`. It is created if it does not exist.
+    /// Repository of restic, such as `s3:https://s3.example.org/backups`. It may have secrets, and the first backup creates it.
     to: String,
     /// Backups to keep of each volume. Default: all.
     keep: Option<KeepFile>,

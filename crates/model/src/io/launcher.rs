@@ -13,8 +13,8 @@ use crate::proto::v1::exit::Reason;
 use crate::proto::v1::health_check::Way;
 use crate::proto::v1::volume_order::Verb;
 use crate::proto::v1::{
-    ExecInput, ExecOutput, Exit, File, Guest, HealthCheck, Interface, Limits, OrderResult, Placement, Resources,
-    Snapshot, TaskOptions, TemplateInputs, VmStatus, VolumeOrder, WorkerReading,
+    BackupReport, ExecInput, ExecOutput, Exit, File, Guest, HealthCheck, Interface, Limits, OrderResult, Placement,
+    Resources, Snapshot, TaskOptions, TemplateInputs, VmStatus, VolumeOrder, WorkerReading,
 };
 use crate::time::Monotonic;
 
@@ -382,6 +382,12 @@ pub trait Launcher: Send + Sync + 'static {
 
     /// What the hypervisor of an attempt last reported.
     fn vm_status(&self, _token: Token) -> Option<VmStatus> {
+        None
+    }
+
+    /// What an attempt that runs restic has last reported. After its exit, this is its final report.
+    #[doc(hidden)]
+    fn backup_report(&self, _token: Token) -> Option<BackupReport> {
         None
     }
 

@@ -23,6 +23,8 @@ mod no_disk;
 mod overlay;
 #[doc(hidden)]
 pub mod paths;
+#[doc(hidden)]
+pub mod restic;
 mod rng;
 mod sealing;
 mod spawn;

@@ -73,6 +73,15 @@ pub trait Volumes: Send + Sync + 'static {
         None
     }
 
+    /// Deletes the images and artifacts that nothing uses, which share the volumes' disk.
+    ///
+    /// # Errors
+    /// An I/O error.
+    #[doc(hidden)]
+    fn free_caches(&self) -> io::Result<crate::proto::v1::FreeCachesReply> {
+        Ok(Default::default())
+    }
+
     /// Grows while transfers list or create files, which moves no bytes. Repeated work does not count. It does not block.
     fn files_handled(&self) -> u64 {
         0

@@ -22,6 +22,27 @@ pub const BACKUPS_LISTED_MAX: usize = 2_000;
 pub const BACKUP_COMMANDS_MAX: usize = 32;
 /// The lists and restores of one namespace that may be under way.
 pub const BACKUP_READERS_MAX: usize = 64;
+/// The backups from one worker to one repository that run at once.
+pub const BACKUPS_AT_ONCE_MAX: usize = 4;
+/// Bytes of a worker's report about a task that runs restic.
+pub const BACKUP_REPORT_BYTES_MAX: usize = 16 * 1024;
+
+/// Bytes of restic's words that are quoted in an error or a row.
+pub const REPOSITORY_TEXT_BYTES_MAX: usize = 400;
+/// The repositories that a namespace remembers although no volume is backed up to them any more.
+pub const UNUSED_REPOSITORIES_KEPT: usize = 64;
+/// The time between two maintenances of a repository.
+pub const MAINTENANCE_PERIOD: Duration = Duration::from_secs(24 * 3_600);
+/// The pause after a maintenance that has failed, or was stopped.
+pub const MAINTENANCE_RETRY: Duration = Duration::from_secs(3_600);
+/// A repository that has not been checked for this long is a problem.
+pub const MAINTENANCE_OVERDUE: Duration = Duration::from_secs(3 * 24 * 3_600);
+/// The scheduled maintenances that run on one worker at once.
+pub const MAINTENANCES_AT_ONCE_MAX: usize = 2;
+/// The volumes whose retention one maintenance applies. If a repository has more, they take turns.
+pub const MAINTAINED_VOLUMES_MAX: usize = 500;
+/// A routine maintenance reads one of this many shares of the stored data.
+pub const DATA_SHARES: u32 = 28;
 
 /// Bytes of what a returning worker reports of its former work.
 pub const FORMER_WORK_BYTES_MAX: usize = 256 * 1024;

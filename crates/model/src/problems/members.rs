@@ -165,13 +165,23 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
                 Ok(at) if backups.newest_ms > 0 => format!("since {at}"),
                 _ => "yet".into(),
             };
-            let why = if backups.failure.is_empty() { "the next has not finished" } else { &backups.failure };
+            let why = if !backups.waits_for.is_empty() {
+                format!("the next waits for the repository's lock, which {} has", backups.waits_for)
+            } else if backups.failure.is_empty() {
+                "the next has not finished".into()
+            } else {
+                backups.failure.clone()
+            };
             problems.push(Problem::new(
                 Kind::BackupStale,
                 Subject::Member,
                 id,
                 format!("Member {id} has written no backup {newest}: {why}"),
             ));
+        }
+        if let Some(text) = own.backups.as_ref().map(|it| &it.repository_problem).filter(|text| !text.is_empty()) {
+            let text = format!("The repository with the backups of member {id} {text}");
+            problems.push(Problem::new(Kind::BackupRepository, Subject::Member, id, text));
         }
         let warnings = node_warnings(own.certificate_seconds, &own.expiring_certificate, &own.log_shipping_error);
         problems.extend(warnings.iter().flat_map(|warnings| of_node(*id, warnings)));

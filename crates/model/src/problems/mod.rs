@@ -75,6 +75,7 @@ named! {
         ServiceImpaired = "service_impaired",
         UpdateRolledBack = "update_rolled_back",
         VolumeBackup = "volume_backup",
+        BackupRepository = "backup_repository",
         PortMoved = "port_moved",
         RouteUnserved = "route_unserved",
         RouteCertificate = "route_certificate",

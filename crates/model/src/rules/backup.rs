@@ -4,24 +4,24 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::repository::address;
 use super::schedule::Schedule;
 use super::volume::invalid;
-use super::{job, namespace, service, task, vm};
+use super::{format, job, namespace, service, task, vm};
 use crate::error::Reject;
 use crate::features::RESTIC;
-use crate::limits::{FREEZE_LIMIT, FREEZE_LIMIT_MAX, JOB_SPEC_BYTES_MAX, REPOSITORY_BYTES_MAX};
+use crate::limits::{FREEZE_LIMIT, FREEZE_LIMIT_MAX, JOB_SPEC_BYTES_MAX};
 use crate::proto::v1::{
-    BackupPolicy, BackupRetention, BackupVerb, BackupWork, Capture, JobSpec, RunBackup, Task, TaskOptions, TaskSpec,
+    BackupPolicy, BackupRetention, BackupVerb, BackupWork, Capture, JobSpec, RunBackup, Secret, Task, TaskOptions,
+    TaskSpec,
 };
 use crate::time::WallTime;
 use crate::wire::Wire as _;
 
 /// The variables that give restic its password.
 pub const PASSWORD_VARIABLES: [&str; 3] = ["RESTIC_PASSWORD", "RESTIC_PASSWORD_FILE", "RESTIC_PASSWORD_COMMAND"];
-/// The exit status of a task that has stored its backup, and could not delete the old ones.
+/// Before format 10: the exit status of a task that has stored its backup, and could not delete the old ones.
 pub const NOT_PRUNED: i32 = 4;
-/// How the address of a repository begins, unless it is an absolute path.
-const BACKENDS: [&str; 9] = ["s3:", "sftp:", "rest:", "b2:", "azure:", "gs:", "swift:", "rclone:", "local:/"];
 
 /// What a task does with restic, if anything.
 pub fn work(task: &Task) -> Option<&BackupWork> {
@@ -65,7 +65,17 @@ pub fn run_as(spec: &JobSpec) -> &str {
 /// The part of a backup's task that a user specifies. It passes the same checks as any process.
 pub fn process(policy: &BackupPolicy, run_as: &str) -> (TaskSpec, TaskOptions) {
     let spec = TaskSpec { command: vec![RESTIC.into()], env: policy.env.clone(), ..TaskSpec::default() };
-    (spec, TaskOptions { run_as: run_as.into(), secrets: policy.secrets.clone(), ..TaskOptions::default() })
+    (spec, TaskOptions { run_as: run_as.into(), secrets: secrets(policy), ..TaskOptions::default() })
+}
+
+/// The secrets and keys that a policy's variables and its address refer to.
+pub fn secrets(policy: &BackupPolicy) -> Vec<Secret> {
+    [policy.secrets.clone(), address::secrets(&policy.repository)].concat()
+}
+
+/// Whether a worker before 0.6 would do this work wrongly.
+pub(super) fn needs_repositories(work: &BackupWork) -> bool {
+    work.verb() == BackupVerb::Maintain || work.accepts_repository || address::has_placeholders(&work.repository)
 }
 
 /// `BackupStatus.policy`, which is a stored format.
@@ -84,22 +94,6 @@ pub fn has_password(policy: &BackupPolicy) -> bool {
     names.any(|name| PASSWORD_VARIABLES.contains(&name.as_str()))
 }
 
-/// Checks the address of a repository. A relative path would lie in a directory that is deleted with its task.
-pub fn check_repository(field: &str, address: &str) -> Result<(), Reject> {
-    if address.len() > REPOSITORY_BYTES_MAX {
-        return invalid(field, format!("{} bytes; at most {REPOSITORY_BYTES_MAX}", address.len()));
-    }
-    if address.contains("{secret:") || address.contains("{key:") {
-        return invalid(field, "it takes no secrets or keys; give restic its credentials as variables".into());
-    }
-    let is_known = address.starts_with('/') || BACKENDS.iter().any(|start| address.starts_with(start));
-    if !is_known || address.contains(char::is_control) || address.ends_with(' ') {
-        let examples = "\"s3:https://HOST/BUCKET\", \"sftp:USER@HOST:/PATH\" or an absolute path";
-        return invalid(field, format!("{address:?}; write a repository of restic, such as {examples}"));
-    }
-    Ok(())
-}
-
 fn check_freeze_limit(field: &str, millis: u64) -> Result<(), Reject> {
     let limit = Duration::from_millis(millis);
     if limit > FREEZE_LIMIT_MAX {
@@ -108,8 +102,12 @@ fn check_freeze_limit(field: &str, millis: u64) -> Result<(), Reject> {
     Ok(())
 }
 
-fn check_policy(policy: &BackupPolicy, run_as: &str) -> Result<(), Reject> {
-    check_repository("backup.to", &policy.repository)?;
+fn check_policy(policy: &BackupPolicy, run_as: &str, format: u32) -> Result<(), Reject> {
+    if format < format::REPOSITORIES {
+        address::check_in_format_9("backup.to", &policy.repository)?;
+    } else {
+        address::check("backup.to", &policy.repository)?;
+    }
     check_freeze_limit("backup.freeze_limit", policy.freeze_limit_ms)?;
     if policy.keep == Some(BackupRetention::default()) {
         return invalid("backup.keep", "it keeps nothing; write { daily = 30 }, or leave it out to keep all".into());
@@ -136,7 +134,7 @@ pub(super) fn check_options(options: &TaskOptions) -> Result<(), Reject> {
 }
 
 /// Validates a job's policy and captures, without looking at the time zones.
-pub(super) fn check_job(spec: &JobSpec) -> Result<(), Reject> {
+pub(super) fn check_job(spec: &JobSpec, format: u32) -> Result<(), Reject> {
     if spec.service.is_some() && spec.steps.iter().flat_map(|step| &step.options).any(|it| it.capture.is_some()) {
         return invalid("capture", "a service would lose what it writes to a capture; it is for jobs that end".into());
     }
@@ -144,11 +142,16 @@ pub(super) fn check_job(spec: &JobSpec) -> Result<(), Reject> {
     if !has_volumes(spec) {
         return invalid("backup", "only for a VM, or a service with volumes of its own".into());
     }
-    check_policy(policy, run_as(spec))
+    check_policy(policy, run_as(spec), format)
 }
 
-/// Validates a policy's schedule before it is proposed.
-pub(super) fn check_schedule(policy: &BackupPolicy) -> Result<(), Reject> {
+/// Validates what `apply` does not: a policy's schedule, and that its address has not lost its password.
+pub(super) fn check_new_policy(policy: &BackupPolicy) -> Result<(), Reject> {
+    if address::is_redacted(&policy.repository) {
+        let why =
+            "its password is hidden, as in an export by a user who may not deploy; write it, or \"{secret:NAME}\"";
+        return invalid("backup.to", format!("{:?}; {why}", policy.repository));
+    }
     if policy.schedule.is_empty() {
         return if policy.timezone.is_empty() {
             Ok(())
@@ -163,8 +166,8 @@ pub(super) fn check_schedule(policy: &BackupPolicy) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Validates a request without reading the state.
-pub fn check_request(request: &RunBackup) -> Result<(), Reject> {
+/// Validates a request by the rules of a format, without reading the state.
+pub fn check_request(request: &RunBackup, format: u32) -> Result<(), Reject> {
     if request.encoded_len() > JOB_SPEC_BYTES_MAX {
         return invalid("backup", format!("{} bytes; at most {JOB_SPEC_BYTES_MAX}", request.encoded_len()));
     }
@@ -179,13 +182,17 @@ pub fn check_request(request: &RunBackup) -> Result<(), Reject> {
     if id.len() > 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return invalid("id", format!("{:?}; write an id as `cairn volume backups` shows it", task::cut(id, 100)));
     }
+    let plain = RunBackup { owner: owner.clone(), verb: *verb, ..RunBackup::default() };
     match request.verb() {
-        BackupVerb::Unspecified => invalid("verb", verb.to_string()),
-        BackupVerb::Store if *request != (RunBackup { owner: owner.clone(), verb: *verb, ..RunBackup::default() }) => {
+        BackupVerb::Unspecified | BackupVerb::Maintain => invalid("verb", verb.to_string()),
+        BackupVerb::Store if *request != (RunBackup { accepts_repository: request.accepts_repository, ..plain }) => {
             invalid("backup", "a backup is stored as its job says, and takes no options".into())
         }
+        BackupVerb::List | BackupVerb::Restore if request.accepts_repository => {
+            invalid("accepts_repository", "only for a backup that is stored".into())
+        }
         BackupVerb::Store | BackupVerb::List | BackupVerb::Restore => {
-            request.policy.iter().try_for_each(|policy| check_policy(policy, &request.run_as))
+            request.policy.iter().try_for_each(|policy| check_policy(policy, &request.run_as, format))
         }
     }
 }

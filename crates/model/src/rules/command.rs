@@ -71,6 +71,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         | command::Kind::SetCalendar(_)
         | command::Kind::StartJobRun(_)
         | command::Kind::ScheduleBackup(_)
+        | command::Kind::ScheduleMaintenance(_)
         | command::Kind::ReportTrial(_)
         | command::Kind::PutOrder(_)
         | command::Kind::ChangeInstances(_)
@@ -115,7 +116,9 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::ChangeDeploy(request) => super::deploy::check_change(request),
         command::Kind::AllowPath(request) => super::host_path::check_allow(request),
         command::Kind::ChangeRoutes(change) => super::route::check_change(change),
-        command::Kind::RunBackup(request) => super::backup::check_request(request),
+        command::Kind::RunBackup(request) => super::backup::check_request(request, super::format::NEWEST),
+        command::Kind::ReportBackup(report) => super::repository::check_report(report),
+        command::Kind::MaintainRepository(request) => super::repository::check_request(request),
         command::Kind::ReportReturn(report) => super::restore::check_return(report),
         command::Kind::ChangeRestore(change) => super::restore::check_change(change),
         command::Kind::ReserveBlob(blob) => super::namespace::quota::check_blob(blob),

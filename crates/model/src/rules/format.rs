@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 pub use crate::limits::FORMAT_FIRST as FIRST;
 
 /// The newest format that this version supports.
-pub const NEWEST: u32 = 9;
+pub const NEWEST: u32 = 10;
 /// The first format with random session ids, and with bounds on cached replies and on an entry's reads.
 pub const BOUNDED: u32 = 3;
 /// The first format with calendar time.
@@ -98,6 +98,8 @@ pub const ACTOR_TRIALS: u32 = 9;
 pub const RESERVED_SPACE: u32 = 9;
 /// The first format in which a blocked run of a workflow host names the permission that it lacks.
 pub const NAMED_PERMISSIONS: u32 = 9;
+/// The first format in which repositories of backups are remembered and maintained, and their addresses take secrets.
+pub const REPOSITORIES: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -28,6 +28,11 @@ pub fn check_name(field: &str, name: &str) -> Result<(), Reject> {
 
 /// Checks a specification without looking at the state, the clock or the time zones.
 pub fn check_spec(spec: Option<&JobSpec>) -> Result<&JobSpec, Reject> {
+    check_spec_in(super::format::NEWEST, spec)
+}
+
+/// Like [`check_spec`], by the rules of a format.
+pub fn check_spec_in(format: u32, spec: Option<&JobSpec>) -> Result<&JobSpec, Reject> {
     let Some(spec) = spec else { return invalid("spec", "missing".into()) };
     check_name("name", namespace::check_prefix(&spec.name)?)?;
     if spec.encoded_len() > JOB_SPEC_BYTES_MAX {
@@ -74,7 +79,7 @@ pub fn check_spec(spec: Option<&JobSpec>) -> Result<&JobSpec, Reject> {
     if let Some(names) = circle(&spec.steps) {
         return invalid("after", format!("the steps {names} wait for each other"));
     }
-    super::backup::check_job(spec)?;
+    super::backup::check_job(spec, format)?;
     super::route::check_job(spec)?;
     scheduling::check_job(spec)?;
     service::check(spec).map(|()| spec)
@@ -102,7 +107,7 @@ fn circle(steps: &[JobStep]) -> Option<String> {
 /// Names the invalid field.
 pub fn check_put(put: &v1::PutJob) -> Result<(), Reject> {
     let spec = check_spec(put.spec.as_ref())?;
-    spec.backup.iter().try_for_each(super::backup::check_schedule)?;
+    spec.backup.iter().try_for_each(super::backup::check_new_policy)?;
     if let Some(service) = spec.service.as_ref().filter(|service| !service.rule.is_empty())
         && let Err(why) = super::route::rule::parse(&service.rule)
     {

@@ -13,6 +13,7 @@
 //! There is no default: a new kind does not compile until it has its row. The columns `growth`, `corrupt` and `sender`
 //! affect apply, so changing them needs a [new format](super::format).
 
+use super::repository::address;
 use super::{format, kv, schedule, service, task, workflow};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
@@ -198,7 +199,7 @@ use self::Visibility::Visible;
         Kind::Repair(_)          => row(Root,                                      Growth::None,  Applied, Single,  LONG,            Visible, 8),
         Kind::DeclareDead(_)     => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::ChangeSecret(it)   => row(User,                                      of_secret(it), Applied, Single,  SHORT,           Visible, 9),
-        Kind::RunBackup(_)       => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, 9),
+        Kind::RunBackup(it)      => row(User,                                      Growth::Tasks, Applied, Single,  SHORT,           Visible, of_backup(it)),
         Kind::ScheduleBackup(_)  => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
         Kind::ReportReturn(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
         Kind::ChangeRestore(_)   => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
@@ -209,6 +210,9 @@ use self::Visibility::Visible;
         Kind::SetSuspicions(_)   => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::ReportTrial(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
         Kind::PutOrder(_)        => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
+        Kind::ReportBackup(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  10),
+        Kind::MaintainRepository(_) => row(User,                                   Growth::Tasks, Applied, Single,  SHORT,           Visible, 10),
+        Kind::ScheduleMaintenance(_) => row(Leader,                                Growth::None,  Applied, Single,  SHORT,           Hidden,  10),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
             let growth = all().map(|one| one.growth).max().unwrap_or(Growth::None);
@@ -236,6 +240,7 @@ fn of_job(put: &PutJob) -> u32 {
         || schedule::is_extended(&spec.schedule)
         || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
+        () if spec.backup.iter().any(|policy| address::has_placeholders(&policy.repository)) => format::REPOSITORIES,
         () if !put.deploy.is_empty() => format::DEPLOYS,
         () if !super::route::of(spec).is_empty() => format::ROUTES,
         () if spec.service.as_ref().is_some_and(service::needs_projects) => format::PROJECTS,
@@ -248,6 +253,11 @@ fn of_job(put: &PutJob) -> u32 {
         () if service::is_needed(spec) => format::SERVICES,
         () => format::CALENDAR,
     }
+}
+
+fn of_backup(request: &crate::proto::v1::RunBackup) -> u32 {
+    let has_placeholders = request.policy.iter().any(|policy| address::has_placeholders(&policy.repository));
+    if request.accepts_repository || has_placeholders { format::REPOSITORIES } else { format::BACKUPS }
 }
 
 fn of_stop(stop: &crate::proto::v1::StopJob) -> u32 {

@@ -24,6 +24,7 @@ pub mod network;
 pub mod package;
 mod project;
 pub mod publish;
+pub mod repository;
 pub mod restore;
 pub mod route;
 pub mod schedule;

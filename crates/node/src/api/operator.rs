@@ -70,6 +70,13 @@ impl v1::operator_server::Operator for OperatorService {
         Ok(Response::new(stream::select_all(streams).boxed()))
     }
 
+    async fn maintain(
+        &self,
+        request: Request<v1::MaintainBackups>,
+    ) -> Result<Response<v1::MaintainBackupsReply>, Status> {
+        super::backups::request_maintenance(&self.server, request.into_inner()).map(Response::new)
+    }
+
     async fn debug(&self, _: Request<v1::DebugRequest>) -> Result<Response<v1::DebugReply>, Status> {
         let server = self.server.clone();
         let mut files = self.server.readers.run(move |_| debug_files(&server)).await?.map_err(internal)?;

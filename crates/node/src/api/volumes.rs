@@ -1,4 +1,4 @@
-//! Reads of a volume, for the target of a move and for an export; and the writes of an import.
+//! Reads of a volume, for the target of a move and for an export; the writes of an import; and freeing the caches on the volumes' disk.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use cairn_model::limits::MESSAGE_BYTES_MAX;
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::volumes_client::VolumesClient;
 use cairn_model::proto::v1::{
-    DescribeVolume, Head, NamespacePermission, ReadVolume, VolumeContents, VolumePiece, WriteVolume, WriteVolumeReply,
-    volumes_server,
+    DescribeVolume, FreeCachesReply, FreeCachesRequest, Head, NamespacePermission, ReadVolume, VolumeContents,
+    VolumePiece, WriteVolume, WriteVolumeReply, volumes_server,
 };
 use cairn_model::rules::kv::NoAnswer;
 use cairn_server::{Caller, Server, internal};
@@ -45,7 +45,7 @@ impl VolumesService {
         name: &str,
         is_import: bool,
     ) -> Result<Place<'_>, Status> {
-        let mut access = self.server.as_ref().map(|server| (server, Access::of(server, request)));
+        let access = self.server.as_ref().map(|server| (server, Access::of(server, request)));
         if let Some((server, access)) = access.as_ref().filter(|(_, access)| !access.is_forwarded) {
             let rights = access.caller.rights(&server.reader.auth()).and_then(|rights| rights.all());
             // An export must work for root while there is no majority.
@@ -64,11 +64,16 @@ impl VolumesService {
                 access.audit_once(audit::entry(action, owner, format!("volume {name}"))).await?;
             }
         }
+        self.route(request, worker)
+    }
+
+    /// Finds out where a call about a worker goes.
+    fn route<T>(&self, request: &Request<T>, worker: u64) -> Result<Place<'_>, Status> {
         if worker == self.id.0 {
             return self.store.as_ref().map(Place::Here).ok_or_else(|| Status::not_found("this node has no volumes"));
         }
         let unreachable = || Status::unavailable(format!("worker {worker} cannot be reached from node {}", self.id));
-        let (_, access) = access.as_mut().ok_or_else(unreachable)?;
+        let mut access = Access::of(self.server.as_ref().ok_or_else(unreachable)?, request);
         access.is_forwarded &= !request.metadata().contains_key(transfer::RELAY);
         let client = VolumesClient::new(access.channel(NodeId(worker))?);
         Ok(Place::Elsewhere(client.max_decoding_message_size(MESSAGE_BYTES_MAX)))
@@ -104,6 +109,13 @@ impl volumes_server::Volumes for VolumesService {
                 transfer::write(store, request.into_inner()).await.map(|()| Response::new(WriteVolumeReply {}))
             }
             Place::Elsewhere(mut worker) => worker.write(as_member(request.into_inner())).await,
+        }
+    }
+
+    async fn free_caches(&self, request: Request<FreeCachesRequest>) -> Result<Response<FreeCachesReply>, Status> {
+        match self.route(&request, request.get_ref().worker)? {
+            Place::Here(store) => transfer::free_caches(store).await.map(Response::new),
+            Place::Elsewhere(mut worker) => worker.free_caches(as_member(request.into_inner())).await,
         }
     }
 

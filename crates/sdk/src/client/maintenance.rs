@@ -1,4 +1,4 @@
-//! Client calls for alarms and defragmentation.
+//! Client calls for alarms, defragmentation, and the maintenance of a server's backups.
 
 use cairn_model::ids::Address;
 use cairn_model::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -27,6 +27,25 @@ impl Client {
         let AlarmMember { member_id, alarm } = alarm;
         let disarmed = self.alarm(AlarmRequest { action: AlarmAction::Deactivate.into(), member_id, alarm }).await?;
         Ok(!disarmed.is_empty())
+    }
+
+    /// Asks a server to maintain the repository of its scheduled backups. A repeated request has no second effect. Returns
+    /// the server's schedule, which names the request as finished once it is.
+    #[doc(hidden)]
+    pub async fn maintain_backups(
+        &self,
+        member: &v1::Member,
+        request: v1::MaintainBackups,
+    ) -> Result<Option<v1::BackupSchedule>, ClientError> {
+        let address: Address = member.address.parse().map_err(|error| ClientError::Invalid(format!("{error}")))?;
+        let mut operator = v1::operator_client::OperatorClient::new(self.signed(self.io.network.connect(&address)));
+        let answer = self.io.clock.timeout(self.timeout, operator.maintain(request)).await;
+        let answer = answer.map_err(|_| ClientError::Unavailable(format!("no answer within {:?}", self.timeout)))?;
+        match answer.map_err(failure) {
+            Ok(reply) => Ok(reply.into_inner().schedule),
+            Err(Failure::Final(error)) => Err(error),
+            Err(Failure::NotDone(why) | Failure::Unknown(why)) => Err(ClientError::Unavailable(why)),
+        }
     }
 
     /// Rewrites a member's database file to return free space, while the member keeps serving. Returns the file's size

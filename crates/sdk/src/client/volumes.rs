@@ -8,9 +8,9 @@ use cairn_model::limits::MESSAGE_BYTES_MAX;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::volumes_client::VolumesClient;
 use cairn_model::proto::v1::{
-    DecideCopy, DeleteVolume, DescribeVolume, GetVolume, ListVolumes, ListVolumesReply, OrderVolume, ReadVolume,
-    RunBackup, Volume, VolumeContents, VolumeFile, VolumeOrder, VolumePiece, WriteVolume, query_reply, query_request,
-    reply,
+    DecideCopy, DeleteVolume, DescribeVolume, FreeCachesReply, FreeCachesRequest, GetVolume, ListVolumes,
+    ListVolumesReply, MaintainRepository, OrderVolume, ReadVolume, RunBackup, Volume, VolumeContents, VolumeFile,
+    VolumeOrder, VolumePiece, WriteVolume, query_reply, query_request, reply,
 };
 use cairn_model::rules::format;
 use cairn_model::rules::kind::traits;
@@ -73,9 +73,10 @@ impl Client {
     /// when that task succeeds.
     ///
     /// # Errors
-    /// See [`ClientError`]. `Invalid` before the cluster has reached format 9.
+    /// See [`ClientError`]. `Invalid` before the cluster has reached format 9; or format 10, if the request accepts a new
+    /// repository or has secrets in an address.
     pub async fn run_backup(&self, mut request: RunBackup) -> Result<TaskId, ClientError> {
-        self.check_format(format::BACKUPS).await?;
+        self.check_format(traits(&Kind::RunBackup(request.clone())).format).await?;
         request.owner = self.qualified(&request.owner);
         if !request.source.is_empty() {
             request.source = self.qualified(&request.source);
@@ -84,6 +85,30 @@ impl Client {
             reply::Kind::RunBackup(reply) => Ok(TaskId(reply.task)),
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// Starts a task that checks the repository of a volume's backups and deletes the expired ones, and returns its id. The
+    /// cluster does the same daily.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. A conflict while that repository is being maintained, or restored from. `Invalid` before the
+    /// cluster has reached format 10.
+    pub async fn maintain_repository(&self, mut request: MaintainRepository) -> Result<TaskId, ClientError> {
+        self.check_format(format::REPOSITORIES).await?;
+        request.owner = self.qualified(&request.owner);
+        match self.execute(Kind::MaintainRepository(request)).await? {
+            reply::Kind::RunBackup(reply) => Ok(TaskId(reply.task)),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Deletes a worker's unused images and artifacts.
+    #[doc(hidden)]
+    pub async fn free_caches(&self, worker: u64) -> Result<FreeCachesReply, ClientError> {
+        let freed = self.attempts(|channel, _| {
+            Box::pin(async move { VolumesClient::new(channel).free_caches(FreeCachesRequest { worker }).await })
+        });
+        freed.await
     }
 
     /// Reads the volume of a VM, or of an instance such as `db/0`, linearizably.

@@ -159,14 +159,22 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         Kind::DeclareDead(it) => entry("worker declare-dead", it.worker.to_string(), ""),
         Kind::Repair(it) => entry("cluster repair", &it.delete, if it.delete.is_empty() { "" } else { "delete" }),
         Kind::RunBackup(it) => match it.verb() {
+            v1::BackupVerb::Store if it.accepts_repository => entry("volume backup", &it.owner, "new repository"),
             v1::BackupVerb::Store => entry("volume backup", &it.owner, ""),
             v1::BackupVerb::Restore => entry("volume restore", &it.owner, format!("{} {}", it.source, it.id).trim()),
-            v1::BackupVerb::List | v1::BackupVerb::Unspecified => entry("volume backups", &it.owner, ""),
+            v1::BackupVerb::List | v1::BackupVerb::Maintain | v1::BackupVerb::Unspecified => {
+                entry("volume backups", &it.owner, "")
+            }
         },
+        Kind::MaintainRepository(it) => {
+            entry("volume maintain", &it.owner, words(it.mode().as_str_name(), "MAINTENANCE_MODE_"))
+        }
         Kind::ChangeRestore(it) if it.verb() != v1::change_restore::Verb::Finish => {
             entry(&format!("restore {}", words(it.verb().as_str_name(), "VERB_")), &it.owner, "")
         }
         Kind::ScheduleBackup(_)
+        | Kind::ScheduleMaintenance(_)
+        | Kind::ReportBackup(_)
         | Kind::ChangeRestore(_)
         | Kind::ReportReturn(_)
         | Kind::PutOrder(_)

@@ -50,6 +50,7 @@ pub(crate) fn refusal(apply: &mut Apply<'_>, kind: &Kind) -> Result<Option<Rejec
         Kind::RevertJob(it) => Subject::Job(it.name.clone()),
         Kind::OrderVolume(it) => Subject::Job(it.job.split('/').next().unwrap_or_default().into()),
         Kind::RunBackup(it) => Subject::Job(cairn_model::rules::backup::job_of(&it.owner).into()),
+        Kind::MaintainRepository(it) => Subject::Job(cairn_model::rules::backup::job_of(&it.owner).into()),
         Kind::ChangeRun(it) => Subject::Run(it.workflow.clone(), it.id.clone()),
         _ => return Ok(None),
     };

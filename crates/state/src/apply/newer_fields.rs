@@ -2,15 +2,18 @@
 
 use cairn_model::error::Fault;
 use cairn_model::proto::v1;
-use cairn_model::rules::format::{ACTORS, CONTAINMENT, SECRETS};
+use cairn_model::rules::format::{ACTORS, CONTAINMENT, REPOSITORIES, SECRETS};
 
 use crate::apply::Apply;
 
-/// Drops the fields of the formats 8 and 9 before those formats, as released members do. A released leader cannot refuse them: it
+/// Drops the fields of the formats from 8 on before those formats, as released members do. A released leader cannot refuse them: it
 /// logs the bytes that a follower or a workflow host sends.
 pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
     use v1::change_access::Change::{CreateNamespace, CreateToken, UpdateNamespace};
     use v1::command::Kind;
+    if !apply.has(REPOSITORIES) {
+        drop_format_10(command);
+    }
     if !apply.has(SECRETS) {
         drop_format_9(command);
     }
@@ -95,7 +98,7 @@ pub(crate) fn keep_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) ->
         && let Some(v1::command::Kind::PutJob(put)) = &mut command.kind
         && put.knows_format < SECRETS
         && let Some(replaced) = put.replaces
-        && let Ok(spec) = cairn_model::rules::job::check_spec(put.spec.as_ref())
+        && let Ok(spec) = cairn_model::rules::job::check_spec_in(apply.head.format, put.spec.as_ref())
         && let Some(stored) = crate::rows::job::version(&apply.rows, &spec.name, replaced)?
         && let Some(whole) = restore_format_9(spec, stored)
     {
@@ -116,6 +119,24 @@ fn restore_format_9(spec: &v1::JobSpec, mut stored: v1::JobSpec) -> Option<v1::J
     });
     drop_format_9(&mut as_read);
     (as_read == as_sent).then_some(stored)
+}
+
+fn drop_format_10(command: &mut v1::Command) {
+    // Users may not set this, but a refusal may name the size of the command.
+    let of_options = |options: &mut v1::TaskOptions| {
+        if let Some(it) = &mut options.backup {
+            (it.expected, it.accepts_repository, it.maintenance, it.newest) = Default::default();
+            (it.mode, it.shares, it.volumes) = Default::default();
+        }
+    };
+    match &mut command.kind {
+        Some(v1::command::Kind::RunBackup(request)) => request.accepts_repository = false,
+        Some(v1::command::Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
+        Some(v1::command::Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {
+            spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);
+        }
+        _ => {}
+    }
 }
 
 fn drop_format_9(command: &mut v1::Command) {

@@ -16,6 +16,7 @@
 //! | 7 | volumes have rows, with a home, a generation and orders; workers report their copies and the status of VMs; services have rollouts, reservations, volumes and templates; unhealthy instances restart; watchdogs report; jobs pause, and remember their past scheduled times; workflows have settings, protocol 1, resets, and effects that wait; jobs start workflows; namespaces, tokens, credentials of workers and attempts, and the audit log; the directory of actors, and tuples; packages; placement rules, priorities, claims and counted resources, and 250,000 live tasks; private networks, and Firecracker; passwords that etcd has hashed; executors; leases have reserves, and a bounded grace; events of leaders, workers and failed runs; journals have the start of each call |
 //! | 8 | damaged subjects, and their repair; invocation ids stay unique after a reset; a restart keeps each signal once; refusals are bounded; a job takes no service name of another team; namespaces' bounds on the servers' storage; a rollback counts against the quota; bounds on all cached replies, and on the results in a journal; `disconnect`; reserves of at most 5 s; workers' renewals share a command; reverts, releases that scaling does not evict, and rollouts that halt; a run that has begun gives way to no version; quotas count eligible workers; offline workers are drained, and full ones get no tasks; moves keep room and are cancelled, drains run them, and services' volumes move and are borrowed; containers have networks, and share published ports; tuples are delayed, forwarded and dead-lettered, and each space keeps its own removals; a new cluster compacts its own history; runs have larger values and journals, are paused and moved, keep error texts and retry pauses, and stuck ones count against no limit |
 //! | 9 | events, and the refusals of `ControlJob`, are stored as codes with fields; the key of a job's run derives from the digest before its entry; a damaged member asks for a snapshot; jumps of the calendar count neither for sleeps nor for retention; `disconnect` holds end early; moves check free space, and count files as progress; executors run on a full disk if they do not grow; sealed secrets; backups; held restores; routes; projects; shared volumes move; a repair withdraws lost addresses; suspects |
+//! | 10 | repositories of backups are remembered and maintained, and their addresses take secrets; workers report on backups, which take turns only for their captures |
 //!
 //! Any change to the meaning of an entry, the layout of a row or the reply to a command needs a new format. Until that
 //! format is active, entries keep their old behaviour. Members report their supported formats to their peers, and the
@@ -26,7 +27,7 @@
 use cairn_model::error::Fault;
 use cairn_model::proto::v1;
 use cairn_model::rules::format::{
-    ACCESS, CONTAINMENT, DURABLE_RUNS, FIRST, LEASE_RESERVES, OWN_HISTORY, VOLUMES, check,
+    ACCESS, CONTAINMENT, DURABLE_RUNS, FIRST, LEASE_RESERVES, OWN_HISTORY, REPOSITORIES, VOLUMES, check,
 };
 
 use crate::apply::namespace::{self, account};
@@ -47,6 +48,7 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
         let had_durable_runs = apply.has(DURABLE_RUNS);
         let had_access = apply.has(ACCESS);
         let had_containment = apply.has(CONTAINMENT);
+        let had_repositories = apply.has(REPOSITORIES);
         if !apply.has(LEASE_RESERVES) && raise.to >= LEASE_RESERVES {
             // Holders may have been told a time to live that includes this term's grace.
             apply.head.grace_floor_ms = apply.head.term_began_ms;
@@ -70,6 +72,9 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
             session::migrate(apply)?;
             tuple::migrate(apply)?;
             workflow::count_all_stuck(apply)?;
+        }
+        if !had_repositories && apply.has(REPOSITORIES) {
+            volume::repositories::migrate(apply)?;
         }
     }
     Ok(v1::RaiseFormatReply { format: apply.head.format })

@@ -172,6 +172,7 @@ pub fn allows_worker(rows: &impl Read, id: u64, kind: &Kind) -> Result<bool, Fau
         Kind::ReportReturn(report) => (report.worker, Vec::new()),
         Kind::ReportAway(report) => (report.worker, Vec::new()),
         Kind::ReportAttempt(report) => (id, vec![(report.task, report.token)]),
+        Kind::ReportBackup(report) => (id, vec![(report.task, report.token)]),
         Kind::ReportVolumes(report) => (report.worker, report.vms.iter().map(|vm| (vm.task, vm.token)).collect()),
         Kind::ReportHealth(report) => {
             let health = report.changes.iter().map(|change| (change.task, change.token));

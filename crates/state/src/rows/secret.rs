@@ -54,9 +54,10 @@ pub(crate) fn user_of(rows: &impl Read, secret: &str) -> Result<Option<String>, 
     for job in namespace::store::jobs_of(rows, within)?.into_iter().filter(|job| !job.removed) {
         let specs = job::active_specs(rows, &job)?;
         let options = specs.iter().flat_map(|spec| &spec.steps).flat_map(|step| &step.options);
-        let of_backups = specs.iter().flat_map(|spec| &spec.backup).flat_map(|it| &it.secrets).map(|it| &it.name);
+        let of_backups = specs.iter().flat_map(|spec| &spec.backup).flat_map(cairn_model::rules::backup::secrets);
+        let of_backups = Vec::from_iter(of_backups.map(|secret| secret.name));
         let of_routes = specs.iter().flat_map(cairn_model::rules::route::of).map(|route| &route.certificate);
-        if options.flat_map(used).chain(of_backups).chain(of_routes).any(|other| other == name) {
+        if options.flat_map(used).chain(&of_backups).chain(of_routes).any(|other| other == name) {
             return Ok(Some(job.name));
         }
     }

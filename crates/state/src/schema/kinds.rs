@@ -48,6 +48,7 @@ pub fn decodes(table: Table, key: &[u8], value: &[u8]) -> bool {
         Table::Volumes => any_of!(VOLUME_ROWS),
         Table::Inventories => any_of!(INVENTORIES),
         Table::VolumeWork => any_of!(VOLUME_WORK),
+        Table::Repositories => any_of!(REPOSITORIES),
         Table::Workflows => any_of!(WORKFLOWS),
         Table::RunIndexes => any_of!(
             STUCK_RUNS,

@@ -2,8 +2,8 @@
 
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::proto::v1::{
-    Event, FormerWork, Inventory, Job, JobRun, JobVersion, Network, OnceRow, RestoreRecord, Task, Volume, VolumeWork,
-    Worker,
+    Event, FormerWork, Inventory, Job, JobRun, JobVersion, Network, OnceRow, Repository, RestoreRecord, Task, Volume,
+    VolumeWork, Worker,
 };
 use cairn_model::table::Table;
 
@@ -51,6 +51,8 @@ pub const VOLUME_ROWS: TableOf<&str, Proto<Volume>> = TableOf::new(Table::Volume
 pub const INVENTORIES: TableOf<NodeId, Proto<Inventory>> = TableOf::new(Table::Inventories);
 /// What each worker has to do with its copies.
 pub(crate) const VOLUME_WORK: TableOf<NodeId, Proto<VolumeWork>> = TableOf::new(Table::VolumeWork);
+/// The repositories in which volumes have backups.
+pub(crate) const REPOSITORIES: TableOf<RepositoryKey, Proto<Repository>> = TableOf::new(Table::Repositories);
 /// Networks by name.
 pub(crate) const NETWORKS: TableOf<&str, Proto<Network>> = TableOf::new(Table::Networks);
 
@@ -72,6 +74,11 @@ key! {
 key! {
     /// A job's version, run or event.
     struct JobKey<'a> { job: &'a str, number: u64 }
+}
+
+key! {
+    /// The hash of a repository's address, and the worker if that is a path.
+    struct RepositoryKey<'a> { namespace: &'a str, key: u64, worker: u64 }
 }
 
 key! {

@@ -139,6 +139,12 @@ codes! {
     BackupStored { owner: &'a str } = "backup_stored", "backed up" => format!("the volume of {owner}");
     BackupFailed { owner: &'a str, task: u64, reason: &'a str } = "backup_failed", "backup failed"
         => format!("the volume of {owner}, in task {task}: {reason}");
+    BackupWaits { owner: &'a str, holder: &'a str } = "backup_waits", "backup waits"
+        => format!("the repository of {owner} is locked by {holder}");
+    MaintenanceFailed { owner: &'a str, task: u64, reason: &'a str } = "maintenance_failed", "maintenance failed"
+        => format!("the repository of {owner}, in task {task}: {reason}");
+    RepositoryDamaged { owner: &'a str, task: u64, finding: &'a str } = "repository_damaged", "repository damaged"
+        => format!("that of {owner}, as task {task} has found: {finding}");
     /// By a restore, or by the adoption of a copy. The old volume is kept.
     VolumeReplaced { owner: &'a str, volume: &'a str, home: u64 } = "volume_replaced", "replaced"
         => format!("{owner} goes on with the volume {volume} on worker {home}");

@@ -83,6 +83,14 @@ codes! {
         => format!("a backup of {owner} is under way; to wait for it: cairn task logs --follow {task}");
     RestoreUnderWay { owner: &'a str, task: u64 } = "restore_under_way", Reject::Conflict
         => format!("a restore of {owner} is under way; to cancel it: cairn task stop {task}");
+    NoRepository { owner: &'a str } = "no_repository", Reject::Conflict
+        => format!("{owner} has no repository yet; give its job the key `backup`, and then: cairn volume backup {owner}");
+    MaintenanceUnderWay { owner: &'a str, task: u64 } = "maintenance_under_way", Reject::Conflict
+        => format!("the repository of {owner} is being maintained; to wait for that: cairn task logs --follow {task}");
+    RepositoryIsRestoredFrom { owner: &'a str, task: u64 } = "repository_is_restored_from", Reject::Conflict
+        => format!("task {task} is restoring a backup from the repository of {owner}; try again when it has ended");
+    NoMaintainer { owner: &'a str } = "no_maintainer", Reject::Conflict
+        => format!("no online worker with restic and Cairn 0.6 or later reaches the repository of {owner}; see: cairn worker list");
     TooManyRestores { limit: u64 } = "too_many_restores", Reject::Conflict
         => format!("{limit} lists and restores of backups are under way, which is the limit; see: cairn task list");
     TooManyVolumes { limit: u64 } = "too_many_volumes", Reject::Conflict

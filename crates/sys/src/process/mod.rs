@@ -46,6 +46,26 @@ pub fn end_on_panic() {
     }));
 }
 
+/// Overwrites a part of each of this process's arguments with asterisks, so that the process list does not show it. `part` finds
+/// that part. It does nothing where the system has no `/proc`.
+pub fn hide_in_arguments(part: fn(&str) -> Option<std::ops::Range<usize>>) {
+    use std::os::unix::fs::FileExt as _;
+    let hide = || {
+        // Field 48 of proc_pid_stat(5) is the address of the arguments. The program's name, field 2, may have spaces.
+        let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+        let mut address: u64 = stat.rsplit_once(')')?.1.split_whitespace().nth(48 - 3)?.parse().ok()?;
+        for word in std::fs::read("/proc/self/cmdline").ok()?.split(|byte| *byte == 0) {
+            if let Some(range) = str::from_utf8(word).ok().and_then(part) {
+                let memory = std::fs::File::options().write(true).open("/proc/self/mem").ok()?;
+                memory.write_all_at(&vec![b'*'; range.len()], address + range.start as u64).ok()?;
+            }
+            address += word.len() as u64 + 1;
+        }
+        Some(())
+    };
+    hide();
+}
+
 /// This machine's hostname, for display.
 pub fn host_name() -> String {
     let found = if cfg!(target_os = "linux") {

@@ -1,5 +1,6 @@
 //! `cairn setup`: writes the directory `/etc/cairn` of each machine of a cluster, and a context that reaches them.
 
+mod repository;
 mod secrets;
 
 use std::convert::Infallible;
@@ -7,7 +8,7 @@ use std::path::PathBuf;
 
 use cairn_cli::{Failure, context, say, tell};
 use cairn_model::error::Fault;
-use cairn_model::rules::backup::check_repository;
+use cairn_model::rules::repository::address;
 use clap::Args;
 
 use self::secrets::{Secrets, check_machine};
@@ -21,8 +22,8 @@ pub struct Setup {
     hosts: Vec<String>,
     /// Repository of restic for hourly backups of the cluster, such as s3:https://s3.example.org/backups/cluster
     ///
-    /// It is created if it does not exist, which needs restic on this machine. Its credentials come from your variables, such as
-    /// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Later runs remember it.
+    /// It is created if it does not exist, which needs restic on this machine. Its credentials come from those of your variables
+    /// that this kind of repository uses, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Later runs remember it.
     #[arg(long, value_name = "REPOSITORY")]
     backup_to: Option<String>,
     /// Directory for the files; use the same one for all machines of a cluster [default: ~/.cairn/NAME/secrets]
@@ -44,10 +45,11 @@ impl Setup {
         self.hosts.iter().filter(|host| !machines.contains(*host)).try_for_each(|host| secrets.check_unused(host))?;
         context::check_free(&self.name, &secrets.at("ca.pem"))?;
         if let (Some(new), Some(old)) = (&self.backup_to, secrets.repository()?)
-            && new.trim_end_matches('/') != old.trim_end_matches('/')
+            && address::place(new) != address::place(&old)
             && !machines.iter().all(|host| self.hosts.contains(host))
         {
             let (name, all) = (&self.name, Vec::from_iter(machines).join(" "));
+            let old = address::redacted(&old);
             return Err(Failure::Refused(format!(
                 "the cluster {name} has its backups in {old}. For a new cluster, give another --name. To change the \
                  repository, name all machines: {all}"
@@ -94,7 +96,7 @@ impl Setup {
                 "--backup-to: {address} is a directory of this machine; give a repository that the cluster's machines reach"
             )));
         }
-        check_repository("--backup-to", address).map_err(Failure::usage)
+        address::check_filled("--backup-to", address).map_err(Failure::usage)
     }
 
     /// The default is not below the current directory. That is often a project's, whose files get into commits and images.

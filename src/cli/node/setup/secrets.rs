@@ -7,13 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use cairn_cli::{say, tell};
+use cairn_cli::say;
 use cairn_drivers::storage::repository::Repository;
 use cairn_drivers::storage::sealing::AgeKeys;
 use cairn_drivers::storage::user_files;
 use cairn_model::error::{Context, Fault};
+use cairn_model::rules::repository::address;
 use cairn_sys::access::read;
 
+use super::repository;
 use crate::cli::node::config::Config;
 use crate::cli::node::credentials::{CERTIFICATE_DAYS, Directory, check_host, random_secret};
 
@@ -28,8 +30,6 @@ const HEADER: &str = "\
 const RESTIC_ENV: &str = "restic.env";
 const SEALING_KEY: &str = "sealing-key";
 const BACKUP_KEY: &str = "backup.key";
-/// The variables of restic for S3, B2, Azure, Swift and a REST server begin like this.
-const STORAGE_VARIABLES: [&str; 5] = ["AWS_", "B2_", "AZURE_", "OS_", "RESTIC_REST_"];
 
 /// Checks the host of a machine, which becomes the name of its folder.
 pub(super) fn check_machine(host: &str) -> Result<(), Fault> {
@@ -143,19 +143,7 @@ impl<'a> Secrets<'a> {
         }
         let stored = Repository { address: address.into(), env_file: Some(env_file.clone()) }.variables();
         let mut variables = BTreeMap::from_iter(stored.context(|| format!("read {}", env_file.display()))?);
-        for (name, value) in std::env::vars_os() {
-            if let (Ok(name), Ok(value)) = (name.into_string(), value.into_string())
-                && STORAGE_VARIABLES.iter().any(|prefix| name.starts_with(prefix))
-                && !value.contains(['\n', '\r'])
-            {
-                variables.insert(name, value);
-            }
-        }
-        if address.starts_with("s3:") && !variables.contains_key("AWS_ACCESS_KEY_ID") {
-            tell!(
-                "warning: AWS_ACCESS_KEY_ID is not exported, so restic has no credentials unless the machines provide them"
-            );
-        }
+        repository::add_credentials(address, &mut variables, &env_file);
         let text = String::from_iter(variables.iter().map(|(name, value)| format!("{name}='{value}'\n")));
         self.open_repository(address, &text)?;
         replace(&env_file, &text)?;
@@ -169,18 +157,21 @@ impl<'a> Secrets<'a> {
         make_dir(&cache)?;
         let trial = cache.join(format!("{}.env", std::process::id()));
         replace(&trial, variables)?;
-        let opened = Repository { address: address.into(), env_file: Some(trial.clone()) }.open_or_create(&cache);
+        let is_known = self.repository()?.is_some_and(|old| address::place(&old) == address::place(address));
+        let opened =
+            repository::open(&Repository { address: address.into(), env_file: Some(trial.clone()) }, &cache, is_known);
         let _ = user_files::remove(&trial);
+        let shown = address::redacted(address);
         match opened {
-            Ok(true) => say!("created the repository {address}"),
+            Ok(true) => say!("created the repository {shown}"),
             Ok(false) => {}
             Err(error) if error.to_string().contains("wrong password") => {
                 return Err(Fault::new(format!(
-                    "the repository {address} has another password than {}. If it is another cluster's, choose a new path",
+                    "the repository {shown} has another password than {}. If it is another cluster's, choose a new path",
                     self.at(RESTIC_ENV).display()
                 )));
             }
-            Err(error) => return Err(error).context(|| format!("open the repository {address}")),
+            Err(error) => return Err(error).context(|| format!("open the repository {shown}")),
         }
         Ok(())
     }

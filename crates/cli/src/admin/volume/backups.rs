@@ -1,20 +1,24 @@
-//! `cairn volume backup`, `backups` and `restore`. Each starts a task on a worker and follows it, so this machine needs
+//! `cairn volume backup`, `backups`, `restore` and `maintain`. Each starts a task on a worker and follows it, so this machine needs
 //! neither restic nor the repository's credentials.
 
 use std::path::PathBuf;
 
-use cairn_drivers::storage::restic::Listed;
+use cairn_drivers::storage::restic::ssh;
 use cairn_jobs::worker::WorkerName;
-use cairn_model::features::RESTIC;
+use cairn_model::features::{RESTIC, TASK_USER};
+use cairn_model::limits::DATA_SHARES;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{
-    BackupPolicy, BackupVerb, JobSpec, OutputRecord, RunBackup, Task, TaskPhase, WorkerStatus,
+    BackupPolicy, BackupVerb, JobSpec, MaintainRepository, OutputRecord, RunBackup, Task, TaskPhase, WorkerStatus,
 };
+use cairn_model::rules::repository::address;
 use cairn_model::rules::{backup, namespace, task};
 use cairn_sdk::client::Client;
+use cairn_worker::repository::volume::Listed;
 use clap::Args;
 use serde_json::json;
 
+use crate::admin::maintenance::{Depth, verification_text};
 use crate::admin::worker::{optional_id, title};
 use crate::job::file::{Local, Vars};
 use crate::task::follow::{Follower, follow};
@@ -51,8 +55,42 @@ pub struct Restore {
     other: Option<String>,
 }
 
-pub(super) async fn store(connection: &Connection, client: &Client, owner: &str) -> Result<(), Failure> {
-    let request = RunBackup { owner: owner.into(), verb: BackupVerb::Store.into(), ..RunBackup::default() };
+pub(super) async fn maintain(
+    connection: &Connection,
+    client: &Client,
+    owner: &str,
+    depth: &Depth,
+) -> Result<(), Failure> {
+    let policy = crate::job::newest(&client.get_job(backup::job_of(owner)).await?).backup.unwrap_or_default();
+    if let Some(why) = missing_secret(client, owner, &policy).await {
+        return Err(Failure::Refused(why));
+    }
+    let id = client.maintain_repository(MaintainRepository { owner: owner.into(), mode: depth.mode().into() }).await?;
+    tell!("this is task {id}; it goes on after Ctrl-C, until: cairn task stop {id}");
+    let task = follow(client, id, &mut Collector::default()).await?;
+    check_success(client, &task).await?;
+    let report = task.backup_report.unwrap_or_default();
+    let (shares, is_damaged) = (report.read_shares.len(), report.damage.is_some());
+    let words = if is_damaged {
+        format!("the repository of {owner} is repaired; now take a backup: cairn volume backup {owner}")
+    } else if shares >= DATA_SHARES as usize {
+        format!("the repository of {owner} is whole; all its data was read")
+    } else {
+        format!("the repository of {owner} is maintained; {shares} of {DATA_SHARES} shares of its data were read")
+    };
+    let document = json!({ "name": owner, "shares_read": shares, "shares": DATA_SHARES, "is_damaged": is_damaged });
+    output::told(connection.output, &document, &[owner, &shares.to_string()], format_args!("{words}"));
+    Ok(())
+}
+
+pub(super) async fn store(
+    connection: &Connection,
+    client: &Client,
+    owner: &str,
+    accepts_repository: bool,
+) -> Result<(), Failure> {
+    let verb = BackupVerb::Store.into();
+    let request = RunBackup { owner: owner.into(), verb, accepts_repository, ..RunBackup::default() };
     let Ended { mut backups, .. } = run(client, request).await?;
     let stored = backups.pop();
     let id = stored.as_ref().map_or("-", |it| &it.id);
@@ -69,16 +107,35 @@ pub(crate) async fn store_quietly(client: &Client, owner: String) -> Result<(), 
 impl Selection {
     pub(super) async fn list(&self, connection: &Connection) -> Result<(), Failure> {
         let (client, request) = self.request(connection, BackupVerb::List).await?;
-        let Ended { backups, is_whole, .. } = run(&client, request).await?;
+        let Ended { task, backups, is_whole } = run(&client, request).await?;
         if !is_whole {
             return Err(Failure::Refused("the list did not arrive whole; try again".into()));
         }
+        // The cluster's knowledge is of another repository if the task has not confirmed the id.
+        let is_expected = task.backup_report.as_ref().is_some_and(|report| !report.repository_id.is_empty());
+        let state = if is_expected { backup::work(&task).and_then(|work| work.maintenance.clone()) } else { None };
+        let verified_ms = |backup: &Listed| state.as_ref()?.verified_ms().filter(|time| *time >= backup.at_ms);
         if connection.output == Output::Json {
-            output::json(&json!(backups));
-        } else {
-            let row = |it: Listed| vec![it.id, time_text(it.at_ms), it.cause, bytes_text(it.bytes), it.volume];
-            let rows: Vec<_> = backups.into_iter().map(row).collect();
-            output::table(connection.output, &["ID", "TIME", "CAUSE", "SIZE", "VOLUME"], &rows);
+            let document = |backup: &Listed| {
+                let mut document = json!(backup);
+                document["verified_ms"] = json!(verified_ms(backup));
+                document
+            };
+            output::json(&backups.iter().map(document).collect());
+            return Ok(());
+        }
+        // Scripts count on the columns of `-o simple`.
+        let columns = if connection.output == Output::Table { 6 } else { 5 };
+        let row = |it: Listed| {
+            let verified = verified_ms(&it).map_or("-".into(), time_text);
+            [it.id, time_text(it.at_ms), it.cause, bytes_text(it.bytes), it.volume, verified][..columns].to_vec()
+        };
+        let rows: Vec<_> = backups.into_iter().map(row).collect();
+        output::table(connection.output, &["ID", "TIME", "CAUSE", "SIZE", "VOLUME", "VERIFIED"][..columns], &rows);
+        if connection.output == Output::Table
+            && let Some(state) = state
+        {
+            say!("{}", verification_text(&state));
         }
         Ok(())
     }
@@ -181,18 +238,23 @@ async fn run(client: &Client, request: RunBackup) -> Result<Ended, Failure> {
         tell!("worker {} does not answer; trying again", title(client, worker).await);
         (task, output) = start_and_follow(client, request).await?;
     }
-    if let Some(worker) = lost_on(&task) {
-        let (name, worker) = (task::name(&task), title(client, worker).await);
+    check_success(client, &task).await?;
+    let lines = output.stdout.split(|byte| *byte == b'\n');
+    let backups = lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
+    Ok(Ended { task, backups, is_whole: !output.has_gaps })
+}
+
+async fn check_success(client: &Client, task: &Task) -> Result<(), Failure> {
+    if let Some(worker) = lost_on(task) {
+        let (name, worker) = (task::name(task), title(client, worker).await);
         return Err(Failure::Refused(format!("{name} was lost with worker {worker}; see: cairn worker list")));
     }
     if task.phase() != TaskPhase::Succeeded || task.stop_wanted {
         let exit = task.attempts.last().and_then(|attempt| attempt.exit.as_ref()).filter(|_| !task.stop_wanted);
         let why = exit.map_or("was stopped".into(), cairn_model::problems::exit_text);
-        return Err(Failure::Refused(format!("{} {why}", task::name(&task))));
+        return Err(Failure::Refused(format!("{} {why}", task::name(task))));
     }
-    let lines = output.stdout.split(|byte| *byte == b'\n');
-    let backups = lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
-    Ok(Ended { task, backups, is_whole: !output.has_gaps })
+    Ok(())
 }
 
 async fn start_and_follow(client: &Client, request: RunBackup) -> Result<(Task, Collector), Failure> {
@@ -249,7 +311,7 @@ async fn missing_secret(client: &Client, job: &str, policy: &BackupPolicy) -> Op
     let client = client.in_namespace(namespace::of(job));
     let there = client.list_secrets().await.ok()?;
     let is_missing = |name: &&String| !name.is_empty() && there.iter().all(|it| namespace::split(&it.name).1 != *name);
-    let name = client.qualified(policy.secrets.iter().map(|secret| &secret.name).find(is_missing)?);
+    let name = client.qualified(backup::secrets(policy).iter().map(|secret| &secret.name).find(is_missing)?);
     Some(format!("the backups of {job} need the secret {name}; set it with: cairn secret set {name}"))
 }
 
@@ -259,7 +321,8 @@ pub(crate) async fn warn(client: &Client, spec: &JobSpec) -> Result<(), Failure>
     if let Some(why) = missing_secret(client, &spec.name, policy).await {
         tell!("warning: {why}");
     }
-    let mut lacking = client.list_workers().await?;
+    let workers = client.list_workers().await?;
+    let mut lacking = workers.clone();
     lacking.retain(|it| it.status() != WorkerStatus::Offline && !it.features.iter().any(|feature| feature == RESTIC));
     if let Some((first, others)) = lacking.split_first() {
         let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
@@ -268,13 +331,32 @@ pub(crate) async fn warn(client: &Client, spec: &JobSpec) -> Result<(), Failure>
             title(client, first.id).await
         );
     }
-    if policy.repository.trim_start_matches("local:").starts_with('/') {
+    if address::redacted(&policy.repository) != policy.repository {
+        tell!(
+            "warning: all who may deploy the job can read the password in backup.to; write \"{{secret:NAME}}\" in its place"
+        );
+    }
+    let has_key = policy
+        .env
+        .iter()
+        .map(|it| &it.name)
+        .chain(policy.secrets.iter().map(|it| &it.variable))
+        .any(|it| it == ssh::KEY_VARIABLE);
+    let is_confined = namespace::of(&spec.name) != namespace::DEFAULT
+        || workers.iter().any(|worker| worker.features.iter().any(|feature| feature == TASK_USER));
+    if policy.repository.starts_with("sftp:") && is_confined && !has_key && backup::run_as(spec).is_empty() {
+        let (key, hosts) = (ssh::KEY_VARIABLE, ssh::HOSTS_VARIABLE);
+        tell!("warning: the user of tasks has no files for ssh; set {key} and {hosts} in backup.env");
+    }
+    if address::is_path(&policy.repository) {
         tell!(
             "warning: backup.to is a path on each worker; unless it is a shared mount, the backups are lost with their volume"
         );
     }
-    if policy.env.iter().any(|variable| variable.name == backup::PASSWORD_VARIABLES[0]) {
-        tell!("warning: all who may view the job can read its RESTIC_PASSWORD; write \"{{secret:NAME}}\"");
+    for name in [backup::PASSWORD_VARIABLES[0], ssh::KEY_VARIABLE] {
+        if policy.env.iter().any(|variable| variable.name == name) {
+            tell!("warning: all who may view the job can read its {name}; write \"{{secret:NAME}}\"");
+        }
     }
     Ok(())
 }

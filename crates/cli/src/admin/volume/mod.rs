@@ -55,6 +55,20 @@ pub enum VolumeCommand {
     Backup {
         /// Name of the volume, of its instance such as db/0, or of its VM
         name: String,
+        /// Accept the repository that is at the address now, or create one, in place of that with the earlier backups
+        #[arg(long)]
+        new_repository: bool,
+    },
+    /// Check the repository of a volume's backups, and delete the expired ones
+    ///
+    /// The cluster does this daily by itself, and reads a share of the stored data. It covers all volumes of the namespace
+    /// that share the repository.
+    #[command(after_help = "Examples:\n  cairn volume maintain db/0\n  cairn volume maintain db/0 --read-all")]
+    Maintain {
+        /// Name of the volume, of its instance such as db/0, or of its VM
+        name: String,
+        #[command(flatten)]
+        depth: super::maintenance::Depth,
     },
     /// List the backups of an instance or a VM in its repository
     #[command(after_help = "Examples:\n  cairn volume backups db/0\n  cairn volume backups db/0 --file db.toml")]
@@ -131,7 +145,8 @@ impl VolumeCommand {
         // A name's own prefix takes precedence over the selected namespace.
         let client = match self {
             Self::Status { name }
-            | Self::Backup { name }
+            | Self::Backup { name, .. }
+            | Self::Maintain { name, .. }
             | Self::Move { name, .. }
             | Self::Export { name, .. }
             | Self::Delete { name, .. }
@@ -163,7 +178,12 @@ impl VolumeCommand {
                     wait_for_health(&client, volume).await?;
                 }
             }
-            Self::Backup { name } => backups::store(connection, &client, &find(&client, &all, name)?.owner()).await?,
+            Self::Backup { name, new_repository } => {
+                backups::store(connection, &client, &find(&client, &all, name)?.owner(), *new_repository).await?;
+            }
+            Self::Maintain { name, depth } => {
+                backups::maintain(connection, &client, &find(&client, &all, name)?.owner(), depth).await?;
+            }
             Self::Backups(selection) => selection.list(connection).await?,
             Self::Restore(restore) => restore.run(connection).await?,
             Self::Export { name, file } => {

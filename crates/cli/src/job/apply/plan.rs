@@ -317,7 +317,8 @@ impl Plan {
     async fn compare(&self, apply: &Apply, client: &Client, path: PathBuf, mut local: Local) -> Result<Item, Failure> {
         apply.pull.pin(&mut local, client).await?;
         let spec = &mut local.draft.spec;
-        let stored = client.get_job(&spec.name).await?;
+        let mut stored = client.get_job(&spec.name).await?;
+        cairn_jobs::change::assume_password(&mut stored, spec);
         if local.draft.keeps_count {
             keep_count(spec, &stored);
         }

@@ -189,10 +189,7 @@ impl Services {
                 let next = volume::drain::next(rows, worker, soon)?;
                 due.extend(next.map(|order| command::plain(ROOT, Kind::OrderVolume(order))));
             }
-            let backups = super::backups::due(head, rows)?;
-            due.extend(backups.into_iter().map(|backup| command::plain(ROOT, Kind::ScheduleBackup(backup))));
-            let stale = super::backups::stale_restores(head, rows)?;
-            due.extend(stale.into_iter().map(|stop| command::plain(ROOT, Kind::StopTask(stop))));
+            due.extend(super::backups::due(head, rows, soon)?.into_iter().map(|kind| command::plain(ROOT, kind)));
         }
         Ok(due)
     }

@@ -23,10 +23,10 @@ use serde::{Deserialize, Serialize};
 use super::report;
 use crate::attempt::capture::Request;
 use crate::shim::capture::Source;
-use crate::storage::blobs::check_space;
 use crate::storage::image::Disk;
 use crate::storage::raw::RAW_DISK;
 use crate::storage::removal::remove_all;
+use crate::storage::space::make_room;
 use crate::storage::tree::mirror::copy_file;
 use crate::storage::tree::{Layout, source};
 use crate::storage::volumes::{DATA, DISK, is_blob, optional};
@@ -63,7 +63,7 @@ pub(super) fn capture(
             None => disk.sync_data(),
         })?;
     } else {
-        check_space(volume, manifest.used_bytes.min(manifest.disk_bytes))?;
+        make_room(volume, manifest.used_bytes.min(manifest.disk_bytes))?;
         capture_qcow2(from, &folder.join(RAW_DISK))?;
     }
     for name in fs::read_dir(volume)?.flatten().map(|entry| entry.file_name()) {
@@ -121,7 +121,7 @@ pub(super) fn restore(dir: &Path, wanted: Option<&BackupMachine>) -> io::Result<
         fs::set_permissions(&disk, fs::Permissions::from_mode(0o600))?;
         fs::rename(&disk, dir.join(RAW_DISK))?;
     } else {
-        check_space(dir, fs::metadata(&disk)?.blocks() * 512)?;
+        make_room(dir, fs::metadata(&disk)?.blocks() * 512)?;
         Disk { path: dir.join(DISK), lock: &File::open(dir)? }.import_raw(&disk).map_err(io::Error::other)?;
     }
     for hash in [&machine.kernel, &machine.initrd].into_iter().filter(|hash| is_blob(hash)) {

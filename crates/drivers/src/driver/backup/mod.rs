@@ -4,48 +4,38 @@
 //! user and with the job's variables, which can name commands. The two exchange a [tar archive](crate::storage::tree::archive)
 //! through a pipe, so restic needs no access to the volume, and the archive keeps the files' owners.
 //!
-//! A snapshot has one file, `volume.tar`. Its host is the instance or the VM, and its tags are `cairn-volume`, `volume=NAME`,
-//! `cause=CAUSE` and `bytes=SIZE`. That is a stored format.
+//! A snapshot has one file, `volume.tar`, which is a stored format. [`cairn_worker::repository::volume`] has the procedures,
+//! and this driver does their steps.
 //!
-//! Standard output has one [`Listed`] for each backup that was stored, listed or restored. Progress goes to standard error.
+//! Standard output has one [`Listed`] for each backup that was stored, listed or restored. Progress goes to standard error, and
+//! the report for the cluster into the attempt's directory.
 
 mod disk;
 mod restore;
 mod store;
 
+use std::cell::OnceCell;
 use std::io::{self, Write};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cairn_model::features::RESTIC;
 use cairn_model::io::LaunchRequest;
-use cairn_model::limits::BACKUPS_LISTED_MAX;
-use cairn_model::proto::v1::{BackupVerb, BackupWork, TaskOptions};
+use cairn_model::io::restic::{Result, Snapshot};
+use cairn_model::proto::v1::{BackupWork, TaskOptions};
+use cairn_model::rules::repository::address;
+use cairn_worker::repository::volume::{self, Files, Listed, mebibytes};
+use nix::sys::signal::{SigSet, Signal};
 
+use self::store::Captured;
 use super::{Attempt, Configured, Driver, Machine, find_program};
-use crate::attempt::Staging;
+use crate::attempt::{Staging, WORK, write_backup_report};
 use crate::shim::child;
-use crate::storage::restic::{Listed, Restic, Snapshot};
+use crate::storage::restic::{self, Interrupt, Program, failure, ssh};
 
 const ARCHIVE: &str = "volume.tar";
-const TAG: &str = "cairn-volume";
 const PROGRESS_PERIOD: Duration = Duration::from_secs(5);
-
-impl Listed {
-    fn of(snapshot: &Snapshot) -> Self {
-        Self {
-            id: format!("{:.8}", snapshot.id),
-            at_ms: snapshot.at_ms(),
-            volume: snapshot.tag("volume").into(),
-            cause: snapshot.tag("cause").into(),
-            bytes: snapshot.tag("bytes").parse().unwrap_or(0),
-        }
-    }
-
-    fn print(&self) -> io::Result<()> {
-        writeln!(io::stdout(), "{}", serde_json::to_string(self)?)
-    }
-}
 
 pub(super) struct Backup;
 
@@ -66,25 +56,65 @@ impl Driver for Backup {
         Ok(Configured { settings: serde_json::to_value(&request.options.backup)?, ..Configured::default() })
     }
 
-    fn prepare(&self, attempt: &Attempt, _: &[String]) -> Result<Command, String> {
+    fn prepare(&self, attempt: &Attempt, _: &[String]) -> std::result::Result<Command, String> {
         find_program(RESTIC).ok_or("restic is not installed on its worker")?;
         let work: BackupWork = attempt.settings().map_err(|error| format!("read the backup's settings: {error}"))?;
-        let restic = Restic {
-            repository: work.repository.clone(),
-            // In the working directory, which belongs to restic's user.
-            cache: "cache".into(),
-            launch: Box::new(|words| child::beside(attempt, None, words, false)),
-        };
         let staging = attempt.launch.staging.as_ref().ok_or("the attempt has no staging directory")?;
-        let run = Run { attempt, staging, work, restic };
-        let status = match run.work.verb() {
-            BackupVerb::Store => run.store(),
-            BackupVerb::Restore => run.restore().map(|()| 0),
-            BackupVerb::List => run.list().map(|()| 0),
-            BackupVerb::Unspecified => Err(io::Error::other("this worker does not know the verb")),
-        };
-        // The last line becomes the message of the exit.
-        std::process::exit(status.inspect_err(|error| report(error)).unwrap_or(1))
+        let run = Run { attempt, staging, restic: program(attempt, &work)?, work, captured: OnceCell::new() };
+        stop_at_signal(run.restic.interrupt.clone());
+        std::process::exit(restic::run(volume::run(&run.restic, &run, &run.work)))
+    }
+}
+
+/// restic as the job's user, with the job's variables.
+fn program<'a>(attempt: &'a Attempt, work: &BackupWork) -> std::result::Result<Program<'a>, String> {
+    let variable = |name: &str| attempt.launch.variable(name);
+    let mut location = work.repository.clone();
+    if address::has_placeholders(&location) {
+        location = variable(address::VARIABLE).unwrap_or_default().trim().to_owned();
+        // The refusal would quote the secret.
+        if address::check_filled("", &location).is_err() {
+            return Err(format!("once its secrets are filled in, {} is no address of a repository", work.repository));
+        }
+    }
+    let options = ssh::prepare(&attempt.dir.join(WORK), &location, &variable);
+    let options = options.map_err(|error| format!("prepare ssh: {error}"))?;
+    let lacks_ssh_files = location.starts_with("sftp:") && options.is_empty();
+    Ok(Program {
+        address: location,
+        // In the working directory, which belongs to restic's user.
+        cache: "cache".into(),
+        options,
+        scratch: None,
+        launch: Box::new(|words, address| child::restic(attempt, words, address)),
+        say: Arc::new(move |line| {
+            if lacks_ssh_files && line.contains("; ssh: ") {
+                let (key, hosts) = (ssh::KEY_VARIABLE, ssh::HOSTS_VARIABLE);
+                report(format!("{line} (to give ssh its key and the host's, set {key} and {hosts} in backup.env)"));
+            } else {
+                report(line);
+            }
+        }),
+        publish: Box::new(|it| {
+            if let Err(error) = write_backup_report(&attempt.dir, it) {
+                report(format!("warning: cannot write the report for the cluster: {error}"));
+            }
+        }),
+        interrupt: Interrupt::default(),
+    })
+}
+
+/// Lets restic remove its lock when the task is stopped. This must come before any other thread is started.
+fn stop_at_signal(interrupt: Interrupt) {
+    let signals = SigSet::from(Signal::SIGTERM);
+    if signals.thread_block().is_ok() {
+        std::thread::spawn(move || {
+            if signals.wait().is_ok() {
+                interrupt.stop();
+                interrupt.await_end();
+                std::process::exit(128 + Signal::SIGTERM as i32);
+            }
+        });
     }
 }
 
@@ -93,40 +123,31 @@ struct Run<'a> {
     attempt: &'a Attempt,
     staging: &'a Staging,
     work: BackupWork,
-    restic: Restic<'a>,
+    restic: Program<'a>,
+    captured: OnceCell<Captured>,
 }
 
-impl Run<'_> {
-    fn list(&self) -> io::Result<()> {
-        let all = self.backups()?;
-        let omitted = all.len().saturating_sub(BACKUPS_LISTED_MAX);
-        if omitted > 0 {
-            report(format!("{omitted} older backups are left out; --at lists them"));
-        }
-        all[omitted..].iter().try_for_each(|snapshot| Listed::of(snapshot).print())
+impl Files for Run<'_> {
+    async fn capture(&self) -> Result<u64> {
+        let captured = self.capture_volume().map_err(|error| failure(format!("capture the volume: {error}")))?;
+        Ok(self.captured.get_or_init(|| captured).bytes())
     }
 
-    /// The source's backups that match the id and the time, the oldest first.
-    fn backups(&self) -> io::Result<Vec<Snapshot>> {
-        let BackupWork { source, id, until_ms, .. } = &self.work;
-        self.restic.open()?;
-        let (mut own, others): (Vec<_>, Vec<_>) =
-            self.restic.snapshots(TAG)?.into_iter().partition(|it| it.hostname == *source);
-        if own.is_empty() && !others.is_empty() {
-            let names = std::collections::BTreeSet::from_iter(others.iter().map(|it| &*it.hostname));
-            report(format!("the repository has only backups of: {:.500}", Vec::from_iter(names).join(", ")));
-        }
-        own.retain(|it| it.id.starts_with(&id.to_ascii_lowercase()) && (*until_ms == 0 || it.at_ms() <= *until_ms));
-        Ok(own)
+    async fn upload(&self, tags: &[String]) -> Result<String> {
+        self.upload_capture(self.captured.get().ok_or_else(|| failure("nothing is captured"))?, tags)
+    }
+
+    async fn download(&self, snapshot: &Snapshot, locks: bool) -> Result<()> {
+        self.restore(snapshot, locks)
+    }
+
+    fn print(&self, backup: &Listed) -> Result<()> {
+        writeln!(io::stdout(), "{}", serde_json::to_string(backup).map_err(failure)?).map_err(failure)
     }
 }
 
 fn report(line: impl std::fmt::Display) {
     let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
-}
-
-fn mebibytes(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }
 
 /// Reports how far a long step is.

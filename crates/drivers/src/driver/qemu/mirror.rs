@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::DISK_NODE;
 use super::qmp::Qmp;
 use crate::driver::DiskCopier;
-use crate::storage::blobs::check_space;
+use crate::storage::space::make_room;
 use crate::storage::volumes::DISK;
 
 /// The name of the job, and of its target's node.
@@ -81,7 +81,7 @@ impl Mirror {
                 };
             }
             if verdict.is_none() {
-                verdict = match check_space(&self.volume, 0) {
+                verdict = match make_room(&self.volume, 0) {
                     Err(error) => Some(Err(error.to_string())),
                     Ok(()) if is_cancelled() => Some(Err("it was cancelled".into())),
                     Ok(()) => (job["status"] == "ready").then_some(Ok(())),

@@ -16,7 +16,7 @@ use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use rustix::fs::{AtFlags, Dir, FileType, statat};
 
 use super::{Layout, at, path_of, source, target};
-use crate::storage::blobs::check_space;
+use crate::storage::space::make_room;
 use crate::storage::volumes::optional;
 
 /// Times are coarse, so a file that changed this recently may change again and keep its times.
@@ -156,7 +156,7 @@ pub(crate) fn copy_file(mut from: &File, path: &Path, deadline: Option<Instant>)
     optional(fs::remove_file(path))?;
     let mut to = File::create_new(path)?;
     if rustix::fs::ioctl_ficlone(&to, from).is_ok() {
-        return check_space(path, 0);
+        return make_room(path, 0);
     }
     let bytes = from.metadata()?.len();
     for extent in source::extents(from, bytes)? {
@@ -165,7 +165,7 @@ pub(crate) fn copy_file(mut from: &File, path: &Path, deadline: Option<Instant>)
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return Err(io::ErrorKind::TimedOut.into());
             }
-            check_space(path, end - offset)?;
+            make_room(path, end - offset)?;
             from.seek(SeekFrom::Start(offset))?;
             to.seek(SeekFrom::Start(offset))?;
             io::copy(&mut from.take(STEP_BYTES.min(end - offset)), &mut to)?;

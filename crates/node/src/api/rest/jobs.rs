@@ -162,7 +162,8 @@ async fn submitted(request: &Request, text: String, vars: String) -> Outcome<Sub
     let (name, launcher) = (name(request), server.io.launcher.clone());
     let parsed = server.parser.run(move |_| parse(&without_nulls(text), &name, &vars, launcher.as_deref())).await?;
     let (Draft { mut spec, keeps_count, .. }, mut warnings) = parsed.map_err(|fault| invalid(fault.to_string()))?;
-    let before = stored(request, false).await?;
+    let mut before = stored(request, false).await?;
+    change::assume_password(&mut before, &spec);
     let replaces = keeps_count.then(|| change::keep_count(&mut spec, &before));
     blobs::check_stored(request, change::new_files(&spec, &before)).await?;
     warnings.extend(change::harms(&spec, &before));

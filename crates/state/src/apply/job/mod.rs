@@ -23,7 +23,7 @@ use cairn_model::limits::{JOB_RUNS_KEPT, JOB_VERSIONS_KEPT, JOBS_MAX};
 use cairn_model::proto::v1::{self, Job, JobSpec, JobVersion};
 use cairn_model::rules::damage::Subject;
 use cairn_model::rules::format;
-use cairn_model::rules::job::check_spec;
+use cairn_model::rules::job::check_spec_in;
 use cairn_model::rules::service::is_alike;
 use cairn_model::rules::service::release;
 
@@ -50,7 +50,7 @@ pub(crate) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::
 
 /// Like [`put`], with a note for the job's history.
 fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Result<v1::PutJobReply, Reject>, Fault> {
-    let spec = match check_spec(put.spec.as_ref()) {
+    let spec = match check_spec_in(apply.head.format, put.spec.as_ref()) {
         Ok(spec) => spec,
         Err(reject) => return Ok(Err(reject)),
     };

@@ -97,6 +97,7 @@ pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Rej
         super::project::on_namespace_deleted(apply, name)?;
         super::deploy::on_namespace_deleted(apply, name)?;
         super::host_path::on_namespace_deleted(apply, name)?;
+        super::volume::repositories::on_namespace_deleted(apply, name)?;
         containers::on_namespace_deleted(apply, name)?;
         return auth::forget_namespace(apply, name).map(Ok);
     };

@@ -4,15 +4,18 @@
 //! cannot take its name, which has a slash.
 
 use cairn_model::error::{Fault, Reject};
-use cairn_model::ids::TaskId;
+use cairn_model::ids::{TaskId, Token};
 use cairn_model::limits::BACKUP_TIMEOUT;
 use cairn_model::proto::v1::{
-    BackupCause, BackupMachine, BackupPolicy, BackupVerb, BackupWork, Capture, File, JobSpec, RunBackup,
-    RunBackupReply, ScheduleBackup, Task, TaskOptions, TaskPhase, TaskSpec, Volume,
+    BackupCause, BackupMachine, BackupPolicy, BackupVerb, BackupWork, Capture, File, JobSpec, ReportBackup,
+    ReportBackupReply, Repository, RunBackup, RunBackupReply, ScheduleBackup, StoredBackup, Task, TaskOptions,
+    TaskPhase, TaskSpec, Volume,
 };
 use cairn_model::rules::backup::{self, NOT_PRUNED, policy_hash, repository_hash};
+use cairn_model::rules::{format, repository};
 
-use super::{restore, write};
+use super::repositories::{self, Sighting};
+use super::{maintenance, restore, write};
 use crate::apply::{Apply, event, save, task};
 use crate::rows::feed::Change;
 use crate::rows::volume::backups::{access, awaited, is_covered, live_task, status, task_name};
@@ -25,7 +28,7 @@ pub(crate) fn run<'a>(
     apply: &mut Apply<'_>,
     request: &'a RunBackup,
 ) -> Result<Result<RunBackupReply, Refusal<'a>>, Fault> {
-    if let Err(reject) = backup::check_request(request) {
+    if let Err(reject) = backup::check_request(request, apply.head.format) {
         return Ok(Err(reject.into()));
     }
     if !rows::task::may_create(&apply.head) {
@@ -36,7 +39,7 @@ pub(crate) fn run<'a>(
         return Ok(Err(RefusalDetail::NoBackupPolicy { job: backup::job_of(backup::source(request)) }.into()));
     };
     let started = if request.verb() == BackupVerb::Store {
-        start_manual(apply, &request.owner, &policy)?
+        start_manual(apply, request, &policy)?
     } else {
         restore::start(apply, request, &policy, &run_as)?
     };
@@ -45,19 +48,25 @@ pub(crate) fn run<'a>(
 
 fn start_manual<'a>(
     apply: &mut Apply<'_>,
-    owner: &'a str,
+    request: &'a RunBackup,
     policy: &BackupPolicy,
 ) -> Result<Result<TaskId, RefusalDetail<'a>>, Fault> {
+    let owner = &request.owner;
     let name = of_owner(&apply.rows, owner)?.filter(|volume| volume.is_made).unwrap_or_default().name;
-    let Some((volume, spec)) = follow_policy(apply, &name)? else {
+    let Some((mut volume, spec)) = follow_policy(apply, &name)? else {
         return Ok(Err(RefusalDetail::VolumeNotFound { owner }));
     };
-    Ok(match live_task(&apply.rows, &volume)? {
+    match live_task(&apply.rows, &volume)? {
+        Some(task) if task.phase() != TaskPhase::Pending => {
+            return Ok(Err(RefusalDetail::BackupUnderWay { owner, task: task.id }));
+        }
+        Some(task) if request.accepts_repository => withdraw(apply, &mut volume, &task)?,
         // It has captured nothing yet, so it is as good as a new one.
-        Some(task) if task.phase() == TaskPhase::Pending => Ok(TaskId(task.id)),
-        Some(task) => Err(RefusalDetail::BackupUnderWay { owner, task: task.id }),
-        None => Ok(start(apply, volume, &spec, policy, BackupCause::Manual)?),
-    })
+        Some(task) => return Ok(Ok(TaskId(task.id))),
+        None => {}
+    }
+    let order = Order { cause: BackupCause::Manual, accepts_repository: request.accepts_repository };
+    start(apply, volume, &spec, policy, order).map(Ok)
 }
 
 /// Applies the leader's decision.
@@ -70,7 +79,8 @@ pub(crate) fn schedule(apply: &mut Apply<'_>, request: &ScheduleBackup) -> Resul
         && live_task(&apply.rows, &volume)?.is_none()
         && rows::task::may_create(&apply.head)
     {
-        return Ok(RunBackupReply { task: start(apply, volume, &spec, policy, request.cause())?.0 });
+        let order = Order { cause: request.cause(), accepts_repository: false };
+        return Ok(RunBackupReply { task: start(apply, volume, &spec, policy, order)?.0 });
     }
     Ok(RunBackupReply::default())
 }
@@ -93,16 +103,24 @@ fn follow_policy(apply: &mut Apply<'_>, name: &str) -> Result<Option<(Volume, Jo
     for time in [&mut status.since_ms, &mut status.scheduled_ms, &mut status.stored_ms] {
         *time = now.min(*time);
     }
-    let outdated = live_task(&apply.rows, &volume)?.filter(|task| has_changed && task.phase() == TaskPhase::Pending);
-    if outdated.is_some() {
-        // The end of a task that its volume does not name is no failed backup.
-        volume.backup.get_or_insert_default().task = 0;
-    }
-    write(apply, &volume)?;
-    if let Some(task) = outdated {
-        let _ = task::stop(apply, TaskId(task.id))?;
+    match live_task(&apply.rows, &volume)? {
+        Some(task) if has_changed && task.phase() == TaskPhase::Pending => withdraw(apply, &mut volume, &task)?,
+        Some(_) | None => write(apply, &volume)?,
     }
     Ok(Some((volume, spec)))
+}
+
+/// Stops a volume's pending backup. The end of a task that its volume does not name is no failed backup.
+fn withdraw(apply: &mut Apply<'_>, volume: &mut Volume, task: &Task) -> Result<(), Fault> {
+    volume.backup.get_or_insert_default().task = 0;
+    write(apply, volume)?;
+    task::stop(apply, TaskId(task.id)).map(drop)
+}
+
+/// Why a backup is taken, and what it may do.
+struct Order {
+    cause: BackupCause,
+    accepts_repository: bool,
 }
 
 /// The task reserves no resources, so that a full worker still backs its volumes up.
@@ -111,18 +129,23 @@ fn start(
     mut volume: Volume,
     job: &JobSpec,
     policy: &BackupPolicy,
-    cause: BackupCause,
+    Order { cause, accepts_repository }: Order,
 ) -> Result<TaskId, Fault> {
-    let work = BackupWork {
+    let mut work = BackupWork {
         verb: BackupVerb::Store.into(),
         repository: policy.repository.clone(),
         source: volume.owner(),
         source_volume: volume.name.clone(),
         cause: cause.into(),
-        keep: policy.keep,
         machine: machine(job).filter(|_| volume.place.is_none()),
+        accepts_repository,
         ..BackupWork::default()
     };
+    if apply.has(format::REPOSITORIES) {
+        add_knowledge(apply, &mut work, volume.home)?;
+    } else {
+        work.keep = policy.keep;
+    }
     let (spec, options) = backup::process(policy, backup::run_as(job));
     let spec = TaskSpec { name: task_name(&work.source, "backup"), timeout_ms: timeout_ms(policy), ..spec };
     let capture = Some(Capture { freeze_limit_ms: policy.freeze_limit_ms });
@@ -139,6 +162,19 @@ fn start(
     event::note_job(apply, &volume.job, EventDetail::BackupStarted { owner: &volume.owner(), task: id.0 })?;
     continue_update(apply, &volume, id.0, None)?;
     Ok(id)
+}
+
+/// Tells a task on this worker what the cluster knows of its repository, and returns the row of that.
+pub(super) fn add_knowledge(
+    apply: &Apply<'_>,
+    work: &mut BackupWork,
+    worker: u64,
+) -> Result<Option<Repository>, Fault> {
+    let job = backup::job_of(&work.source);
+    let row = rows::volume::repositories::find(&apply.rows, job, &work.repository, worker)?;
+    work.expected = Some(rows::volume::repositories::expected(&apply.rows, job, &work.repository, worker)?);
+    work.maintenance = row.as_ref().and_then(|row| row.maintenance.clone());
+    Ok(row)
 }
 
 pub(super) fn timeout_ms(policy: &BackupPolicy) -> u64 {
@@ -158,24 +194,71 @@ pub(super) fn machine(spec: &JobSpec) -> Option<BackupMachine> {
     })
 }
 
-/// Handles the end of a lone task, which may be a backup or a restore.
+/// Applies a worker's report about an attempt that runs restic.
+pub(crate) fn report(
+    apply: &mut Apply<'_>,
+    command: &ReportBackup,
+) -> Result<Result<ReportBackupReply, Reject>, Fault> {
+    if let Err(reject) = repository::check_report(command) {
+        return Ok(Err(reject));
+    }
+    let mut task = rows::task::find(&apply.rows, TaskId(command.task))?.unwrap_or_default();
+    let worker = rows::task::current(&task).filter(|attempt| attempt.token == command.token).map(|it| it.worker);
+    let (Some(worker), Some(work)) = (worker, backup::work(&task).cloned()) else {
+        return Ok(Err(Reject::Fenced(Token(command.token))));
+    };
+    let report = command.report.clone().unwrap_or_default();
+    let before = task.backup_report.clone().unwrap_or_default();
+    // The network may deliver a report again after a later one.
+    if report.number <= before.number {
+        return Ok(Ok(ReportBackupReply {}));
+    }
+    task.backup_report = Some(report.clone());
+    save::task(apply, &task)?;
+
+    if report.repository_id != before.repository_id {
+        repositories::remember(apply, &work, &Sighting { task: task.id, worker, id: &report.repository_id })?;
+    }
+    if work.verb() == BackupVerb::Store && before.waits_for.is_empty() && !report.waits_for.is_empty() {
+        let detail = EventDetail::BackupWaits { owner: &work.source, holder: &report.waits_for };
+        event::note_job(apply, backup::job_of(&work.source), detail)?;
+    }
+    Ok(Ok(ReportBackupReply {}))
+}
+
+/// Handles the end of a lone task, which may run restic.
 pub(crate) fn on_task_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     let Some(work) = backup::work(task) else { return Ok(()) };
     match work.verb() {
         BackupVerb::Store => record_result(apply, task, work),
+        BackupVerb::Maintain => maintenance::on_ended(apply, task, work),
         BackupVerb::Restore if task.phase() == TaskPhase::Succeeded => restore::on_downloaded(apply, task, work),
         BackupVerb::Restore | BackupVerb::List | BackupVerb::Unspecified => Ok(()),
     }
 }
 
+/// Why a task has not succeeded.
+pub(super) fn failure(task: &Task) -> String {
+    let exit = task.attempts.last().and_then(|attempt| attempt.exit.clone()).unwrap_or_default();
+    if task.phase() == TaskPhase::Stopped {
+        "stopped".into()
+    } else if exit.message.is_empty() {
+        exit.reason().as_str_name().trim_start_matches("REASON_").to_lowercase().replace('_', " ")
+    } else {
+        exit.message
+    }
+}
+
 fn record_result(apply: &mut Apply<'_>, task: &Task, work: &BackupWork) -> Result<(), Fault> {
+    let attempt = task.attempts.last().cloned().unwrap_or_default();
+    let has_succeeded = task.phase() == TaskPhase::Succeeded;
+    let is_stored = has_succeeded || attempt.exit.as_ref().is_some_and(|exit| exit.code == Some(NOT_PRUNED));
+    if is_stored && task.backup_report.is_none() && apply.has(format::REPOSITORIES) {
+        repositories::remember(apply, work, &Sighting { task: task.id, worker: attempt.worker, id: "" })?;
+    }
     let Some(mut volume) = find(&apply.rows, &work.source_volume)?.filter(|it| status(it).task == task.id) else {
         return Ok(());
     };
-    let attempt = task.attempts.last().cloned().unwrap_or_default();
-    let exit = attempt.exit.unwrap_or_default();
-    let has_succeeded = task.phase() == TaskPhase::Succeeded;
-    let is_stored = has_succeeded || exit.code == Some(NOT_PRUNED);
 
     let status = volume.backup.get_or_insert_default();
     if is_stored {
@@ -183,17 +266,12 @@ fn record_result(apply: &mut Apply<'_>, task: &Task, work: &BackupWork) -> Resul
         status.stored_task = task.id;
         // A short attempt ends before its start is reported.
         status.stored_ms = if attempt.started_at_ms > 0 { attempt.started_at_ms } else { attempt.ended_at_ms };
+        let repository = repository::address::key(&volume.job, &work.repository);
+        let stored = task.backup_report.as_ref().and_then(|report| report.stored.clone());
+        status.stored = stored.map(|stored| StoredBackup { repository, is_missing: false, ..stored });
     }
     status.failed_task = if has_succeeded { 0 } else { task.id };
-    status.failure = if has_succeeded {
-        String::new()
-    } else if task.phase() == TaskPhase::Stopped {
-        "stopped".into()
-    } else if exit.message.is_empty() {
-        exit.reason().as_str_name().trim_start_matches("REASON_").to_lowercase().replace('_', " ")
-    } else {
-        exit.message.clone()
-    };
+    status.failure = if has_succeeded { String::new() } else { failure(task) };
     let error = format!("{} failed: {}", rows::task::name(task), status.failure);
     let reason = status.failure.clone();
     write(apply, &volume)?;

@@ -15,6 +15,8 @@
 //! | [`drain`] | the start and the cancellation of a drain's moves |
 //! | `borrow` | the other tasks that use a service's volume |
 //! | [`backups`] | the tasks that back a volume up |
+//! | [`repositories`] | which repository is at each address |
+//! | [`maintenance`] | the tasks that check a repository, and delete its old backups |
 //! | `restore` | the tasks that read backups, and the replacement of a volume |
 //! | [`guards`] | what keeps an instance from starting on the wrong data |
 //! | `copies` | what workers report, which copies they discard, and which one a stranded volume adopts |
@@ -28,8 +30,10 @@ mod borrow;
 mod copies;
 pub(crate) mod drain;
 pub(crate) mod guards;
+pub(crate) mod maintenance;
 mod orders;
 mod places;
+pub(crate) mod repositories;
 mod reserves;
 mod restore;
 

@@ -12,13 +12,14 @@ use cairn_model::proto::v1::{
     BackupPolicy, BackupVerb, BackupWork, Job, JobSpec, RunBackup, Scheduling, Task, TaskOptions, TaskSpec, Volume,
     Worker, WorkerStatus,
 };
+use cairn_model::rules::repository::address;
 use cairn_model::rules::service::instance_of;
 use cairn_model::rules::volume::sharing;
-use cairn_model::rules::{backup, namespace};
+use cairn_model::rules::{backup, format, namespace};
 use cairn_model::time::ClusterTime;
 
-use super::backups::{machine, timeout_ms};
-use super::{bury, places, write};
+use super::backups::{add_knowledge, machine, timeout_ms};
+use super::{bury, maintenance, places, write};
 use crate::apply::{Apply, event, save, task};
 use crate::rows::feed::Change;
 use crate::rows::volume::backups::task_name;
@@ -43,11 +44,12 @@ pub(super) fn start<'a>(
     if let Some(refusal) = refusal(apply, request, job.as_ref())? {
         return Ok(Err(refusal));
     }
-    let worker = match choose_worker(apply, request, job.as_ref(), source_volume.home)? {
+    let worker = match choose_worker(apply, request, policy, job.as_ref(), source_volume.home)? {
         Ok(worker) => worker,
         Err(refusal) => return Ok(Err(refusal)),
     };
 
+    let newest = source_volume.backup.as_ref().and_then(|status| status.stored.clone());
     let mut work = BackupWork {
         verb: request.verb,
         repository: policy.repository.clone(),
@@ -57,6 +59,11 @@ pub(super) fn start<'a>(
         until_ms: request.until_ms,
         ..BackupWork::default()
     };
+    let mut repository = None;
+    if apply.has(format::REPOSITORIES) {
+        repository = add_knowledge(apply, &mut work, worker)?;
+        work.newest = newest.filter(|it| it.repository == address::key(backup::job_of(source), &policy.repository));
+    }
     if is_restore {
         let Volume { job: name, place, .. } = row_for(owner);
         work.owner.clone_from(owner);
@@ -75,7 +82,11 @@ pub(super) fn start<'a>(
     let scheduling = Some(Scheduling { worker, ..Scheduling::default() });
     // A restore that began again after an outage would replace a volume when nobody expects it any more.
     let options = TaskOptions { backup: Some(work), scheduling, no_rerun: true, ..options };
-    task::create(apply, Task { spec: Some(spec), options: Some(options), ..Task::default() }).map(Ok)
+    let id = task::create(apply, Task { spec: Some(spec), options: Some(options), ..Task::default() })?;
+    if is_restore && let Some(repository) = &repository {
+        maintenance::on_restore_started(apply, repository, id)?;
+    }
+    Ok(Ok(id))
 }
 
 /// The row of a new volume, without its name and its home.
@@ -94,7 +105,9 @@ fn refusal<'a>(
     let mut readers = 0;
     let mut rival = None;
     rows::task::each_live(&apply.rows, |task| {
-        if let Some(work) = backup::work(&task).filter(|work| work.verb() != BackupVerb::Store) {
+        if let Some(work) = backup::work(&task)
+            && matches!(work.verb(), BackupVerb::List | BackupVerb::Restore)
+        {
             readers += usize::from(namespace::of(&work.source) == within);
             if work.owner == *owner {
                 rival = Some(task.id);
@@ -125,6 +138,7 @@ fn refusal<'a>(
 fn choose_worker<'a>(
     apply: &Apply<'_>,
     request: &'a RunBackup,
+    policy: &BackupPolicy,
     job: Option<&JobSpec>,
     source_home: u64,
 ) -> Result<Result<u64, RefusalDetail<'a>>, Fault> {
@@ -133,6 +147,9 @@ fn choose_worker<'a>(
     let has = |worker: &Worker, feature: &str| worker.features.iter().any(|other| other == feature);
     let mut usable = worker::of_members(&apply.rows)?;
     usable.retain(|it| worker::is_available(it, now) && has(it, RESTIC) && [0, it.id].contains(&request.worker));
+    if address::has_placeholders(&policy.repository) {
+        usable.retain(|worker| worker.understands >= cairn_model::rules::task::REPOSITORIES);
+    }
     let is_usable = |id: u64| usable.iter().any(|worker| worker.id == id);
     let unusable = |worker| Ok(Err(RefusalDetail::NoResticWorker { worker }));
 

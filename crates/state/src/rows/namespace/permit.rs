@@ -115,6 +115,7 @@ impl<R: Read> Deployer<'_, R> {
                 self.namespace(&namespace::qualify(deploy::namespace_of(request), "deploy")).map(drop)
             }
             Kind::RunBackup(request) => self.backup(request),
+            Kind::MaintainRepository(request) => self.namespace(&request.owner).map(drop),
             Kind::StopJob(stop) => self.may_deploy(Some(&stop.name)),
             Kind::OrderVolume(order) => self.may_deploy(Some(&order.job)),
             Kind::StopTask(stop) => self.may_deploy(task::find(self.rows, TaskId(stop.id))?.as_ref().map(task::name)),

@@ -2,12 +2,13 @@
 
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
-use cairn_model::proto::v1::{BackupPolicy, BackupStatus, BackupWork, Borrowed, Job, JobSpec, RunBackup, Task, Volume};
-use cairn_model::rules::backup::{job_of, repository_hash, run_as, source};
+use cairn_model::proto::v1::{BackupPolicy, BackupStatus, Borrowed, Job, JobSpec, RunBackup, Task, Volume};
+use cairn_model::rules::backup::{job_of, run_as, source};
 use cairn_model::rules::service::{instance_of, owns_volume};
 use cairn_model::table::Read;
 
-use super::{all, find, obstacle, of_job};
+use super::turns::{self, Turn};
+use super::{all, find, obstacle, of_job, repositories};
 use crate::rows::{job, member, task, vm};
 
 /// What is known of a volume's backups.
@@ -66,32 +67,30 @@ pub fn live_task(rows: &impl Read, volume: &Volume) -> Result<Option<Task>, Faul
     Ok(task::find(rows, TaskId(status.task))?.filter(|task| !task::is_ended(task)))
 }
 
-/// The hash of the repository to which a volume is being backed up.
-pub fn busy_repository(volume: &Volume) -> Option<u64> {
-    volume.backup.as_ref().filter(|it| volume.borrowers.contains(&it.task)).map(|it| it.repository)
+/// Whether the task that backs a volume up has a worker.
+pub fn is_running(volume: &Volume) -> bool {
+    volume.backup.as_ref().is_some_and(|status| volume.borrowers.contains(&status.task))
 }
 
-/// A volume that is being backed up to a job's repository.
-///
-/// Backups to one repository take turns. Two that created it at once would corrupt it, restic deletes old backups only
-/// while it is alone, and the replicas of a database must not all be frozen together.
-fn occupant(rows: &impl Read, job: &str, repository: &str) -> Result<Option<Volume>, Fault> {
-    let hash = repository_hash(job, repository);
-    Ok(all(rows)?.into_iter().find(|volume| busy_repository(volume) == Some(hash)))
-}
-
-/// The present state of the volume that a pending task backs up.
-pub(super) fn borrowed(rows: &impl Read, work: &BackupWork) -> Result<Borrowed, Fault> {
+/// Gives a pending backup the present state of its volume and of its repository.
+pub(super) fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
+    let Some(work) = task.options.as_mut().and_then(|options| options.backup.as_mut()) else { return Ok(()) };
+    // An earlier attempt has not got far enough for this one to rely on it.
+    task.backup_report = None;
     let Some(volume) = find(rows, &work.source_volume)? else {
-        return Ok(Borrowed { waits_for: "its volume is deleted".into(), ..Borrowed::default() });
+        task.borrowed = Some(Borrowed { waits_for: "its volume is deleted".into(), ..Borrowed::default() });
+        return Ok(());
     };
-    let mut waits_for = obstacle(rows, &volume)?;
-    if waits_for.is_empty()
-        && let Some(other) = occupant(rows, &volume.job, &work.repository)?
-    {
-        waits_for = format!("the backup of {} uses the repository", other.owner());
+    if work.expected.is_some() {
+        work.expected = Some(repositories::expected(rows, &volume.job, &work.repository, volume.home)?);
     }
-    Ok(Borrowed { waits_for, volume: volume.name, home: volume.home })
+    let mut waits_for = obstacle(rows, &volume)?;
+    if waits_for.is_empty() {
+        let turn = Turn::new(&volume, work, None);
+        waits_for = turn.obstacle(rows, &turns::running(rows, &all(rows)?)?)?.unwrap_or_default();
+    }
+    task.borrowed = Some(Borrowed { waits_for, volume: volume.name, home: volume.home });
+    Ok(())
 }
 
 /// The policy and the user with which a request runs restic.

@@ -14,9 +14,8 @@ use crate::wording::frozen;
 
 /// Gives a pending task the present state of the volume that it borrows.
 pub(super) fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
-    if let Some(work) = cairn_model::rules::backup::storing(task) {
-        task.borrowed = Some(super::backups::borrowed(rows, work)?);
-        return Ok(());
+    if cairn_model::rules::backup::storing(task).is_some() {
+        return super::backups::attach(rows, task);
     }
     let Some(options) = &task.options else { return Ok(()) };
     let within = namespace::of_task(task);

@@ -8,8 +8,10 @@ pub(crate) mod group;
 pub mod guards;
 pub(crate) mod orders;
 pub(crate) mod places;
+pub mod repositories;
 pub(crate) mod reserves;
 pub(crate) mod target;
+pub mod turns;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::NodeId;

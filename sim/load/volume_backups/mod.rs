@@ -1,15 +1,19 @@
-//! Load: in some runs with services, an operator that backs up and restores a bank's volume in the middle of updates, moves
-//! and the runs of other jobs on that volume. `oracle/volume_backups` judges the backups.
+//! Load: in some runs with services, an operator that backs up, restores and maintains a bank's volume in the middle of updates,
+//! moves, the runs of other jobs on that volume, and the mishaps of its repository. `oracle/volume_backups` and
+//! `oracle/repositories` judge the backups.
+
+mod audit;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::ids::TaskId;
 use cairn_model::io::{BoxError, RngStream};
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{
-    BackupPolicy, BackupVerb, Capture, DecideCopy, EnvVar, JobSpec, JobStep, RunBackup, Service, TaskOptions,
-    TaskPhase, TaskSpec, Update, VolumeOrder, volume_order,
+    BackupPolicy, BackupRetention, BackupVerb, Capture, DecideCopy, EnvVar, JobSpec, JobStep, MaintainRepository,
+    RunBackup, Service, Task, TaskOptions, TaskPhase, TaskSpec, Update, VolumeOrder, volume_order,
 };
 use cairn_model::rules::{backup, format, task};
 use cairn_sdk::client::{Client, ClientError};
@@ -17,10 +21,12 @@ use cairn_sdk::client::{Client, ClientError};
 use super::Load;
 use super::containers::remove;
 use crate::cluster::CLIENT_TIMEOUT;
-use crate::host::backup::LOCKED_REPOSITORY;
+use crate::host::restic::WRONG_PASSWORD;
+use crate::host::storage::Mishap;
 use crate::host::timer::timeout;
 use crate::oracle::attempts::Ledger;
 use crate::oracle::jobs::Patience;
+use crate::oracle::repositories::KEPT;
 use crate::oracle::served::LABEL;
 use crate::oracle::volume_backups::{FREEZE_LIMIT, Start};
 use crate::run::{Run, Verdict};
@@ -29,7 +35,11 @@ const BANK: &str = "bank";
 /// Jobs that write to the bank's volume, and that read a capture of it.
 const CLERK: &str = "clerk";
 const AUDITOR: &str = "auditor";
-const REPOSITORY: &str = "/backups";
+/// A second service that has its backups in the bank's repository. Its name begins like that of the bank.
+const VAULT: &str = "bank-vault";
+/// The address of a run's repository is one of these. The last needs format 10.
+const ADDRESSES: [&str; 3] =
+    ["/backups", "rest:http://bank:sesame@backups/", "rest:http://bank:{key:/bank/password}@backups/"];
 const COMMAND_MAX: Duration = Duration::from_secs(10);
 const SETTLED_MAX: Duration = Duration::from_secs(900);
 
@@ -45,11 +55,26 @@ enum Verb {
     Move,
     Book,
     Audit,
+    PutVault,
+    StoreVault,
+    Maintain,
+    Accept,
+    /// Looks whether a backup has been stored.
+    Look,
+    /// The operator's own restic uses the repository for a while.
+    OwnRestic,
+    Trouble,
+    Damage,
+    EndTrouble,
 }
 
 const VERBS: &[Verb] = {
     use self::Verb::*;
-    &[Put, Put, Put, Stop, Store, Store, Store, Store, List, Restore, Rehearse, GoBack, Move, Book, Book, Book, Audit]
+    &[
+        Put, Put, Put, Stop, Store, Store, Store, Store, Store, Store, List, Restore, Restore, Rehearse, GoBack, Move,
+        Book, Book, Book, Audit, PutVault, StoreVault, StoreVault, Maintain, Maintain, Maintain, Accept, Look, Look,
+        OwnRestic, Trouble, Trouble, Damage, EndTrouble, EndTrouble,
+    ]
 };
 
 pub(crate) struct VolumeBackups;
@@ -57,6 +82,10 @@ pub(crate) struct VolumeBackups;
 fn is_active(run: &Run) -> bool {
     let plan = &run.cluster.plan;
     plan.runs_services(&run.cluster.world.rng) && (plan.has_backups() || run.rng("has backups of volumes").chance(400))
+}
+
+fn address_of(run: &Run) -> &'static str {
+    run.rng("address of backups").pick::<&str>(&ADDRESSES)
 }
 
 #[async_trait(?Send)]
@@ -67,11 +96,11 @@ impl Load for VolumeBackups {
         }
         let (client, node) = run.client(CLIENT_TIMEOUT);
         let world = run.cluster.world.clone();
-        let mut rng = run.rng("backups of volumes");
+        let (mut rng, address) = (run.rng("backups of volumes"), address_of(run));
         run.background.start(&node, move |goes_on| async move {
             let mut verb = Verb::Put;
             while goes_on() {
-                let result = timeout(COMMAND_MAX, perform(verb, &client, &mut rng)).await;
+                let result = timeout(COMMAND_MAX, perform(verb, &client, &world.ledger, address, &mut rng)).await;
                 world.trace.event(format_args!("bank {verb:?}: {result:?}"));
                 client.pause(Duration::from_millis(rng.range(1, 2_000))).await;
                 verb = *rng.pick(VERBS);
@@ -85,12 +114,13 @@ impl Load for VolumeBackups {
         }
         let (client, node) = run.client(CLIENT_TIMEOUT);
         let world = run.cluster.world.clone();
+        let (mut rng, address) = (run.rng("audit of backups"), address_of(run));
         let settles = async move {
             let patience = Patience::begin(SETTLED_MAX);
+            world.ledger.repositories().storage(|storage| storage.place(address).repair());
             for number in 0.. {
-                let Err(why) = exercise(&client, &world.ledger, number).await.map_err(|why| why.to_string()) else {
-                    break;
-                };
+                let outcome = exercise(&client, &world.ledger, address, number, &mut rng).await;
+                let Err(why) = outcome.map_err(|why| why.to_string()) else { break };
                 patience.pause(&format!("a volume is not backed up and restored ({why})")).await?;
             }
             Ok(())
@@ -113,9 +143,10 @@ pub(super) fn bank(name: &str, label: &str, backup: Option<BackupPolicy>) -> Job
     JobSpec { service, backup, ..job(name, "sim 1000000000 0 teller", label, TaskOptions::default()) }
 }
 
-fn policy() -> BackupPolicy {
+fn policy(address: &str) -> BackupPolicy {
     BackupPolicy {
-        repository: REPOSITORY.into(),
+        repository: address.into(),
+        keep: Some(BackupRetention { last: KEPT, ..BackupRetention::default() }),
         env: vec![EnvVar { name: "RESTIC_PASSWORD".into(), value: "password".into() }],
         precedes_updates: true,
         freeze_limit_ms: FREEZE_LIMIT.as_millis() as u64,
@@ -127,18 +158,25 @@ fn request(owner: &str, verb: BackupVerb) -> RunBackup {
     RunBackup { owner: owner.into(), verb: verb.into(), ..RunBackup::default() }
 }
 
-async fn perform(verb: Verb, client: &Client, rng: &mut RngStream) -> Result<(), ClientError> {
+async fn perform(
+    verb: Verb,
+    client: &Client,
+    ledger: &Ledger,
+    address: &str,
+    rng: &mut RngStream,
+) -> Result<(), ClientError> {
+    let repositories = ledger.repositories();
     let owner = format!("{BANK}/0");
     let borrows = TaskOptions { volumes_of: owner.clone(), ..TaskOptions::default() };
     match verb {
         Verb::Put => {
             let policy = BackupPolicy {
-                repository: if rng.chance(150) { LOCKED_REPOSITORY } else { REPOSITORY }.into(),
                 schedule: (*rng.pick(&["", "* * * * *"])).into(),
                 precedes_updates: rng.chance(500),
                 timeout_ms: *rng.pick(&[0, 0, 0, 1_000]),
-                ..policy()
+                ..policy(if rng.chance(150) { WRONG_PASSWORD } else { address })
             };
+            client.put("/bank/password", "sesame", None).await?;
             client.put_job(bank(BANK, &rng.range(0, 3).to_string(), Some(policy)), None).await.map(drop)
         }
         Verb::Stop => client.stop_job(BANK, rng.chance(300)).await.map(drop),
@@ -146,12 +184,13 @@ async fn perform(verb: Verb, client: &Client, rng: &mut RngStream) -> Result<(),
         Verb::List => client.run_backup(request(&owner, BackupVerb::List)).await.map(drop),
         Verb::Restore => {
             let worker = if rng.chance(500) { 0 } else { rng.range(1, 6) };
-            let id = (*rng.pick(&["", "0"])).into();
+            let oldest = repositories.backups_of(&owner).first().map(|backup| backup.snapshot.short_id());
+            let id = if rng.chance(500) { oldest.unwrap_or_default() } else { String::new() };
             client.run_backup(RunBackup { worker, id, ..request(&owner, BackupVerb::Restore) }).await.map(drop)
         }
         Verb::Rehearse => {
             let other = request(&format!("{BANK}/1"), BackupVerb::Restore);
-            client.run_backup(RunBackup { source: owner, policy: Some(policy()), ..other }).await.map(drop)
+            client.run_backup(RunBackup { source: owner, policy: Some(policy(address)), ..other }).await.map(drop)
         }
         Verb::GoBack => match client.list_volumes().await?.volumes.iter().find(|volume| volume.is_replaced) {
             Some(replaced) => adopt(client, &replaced.name).await,
@@ -166,6 +205,43 @@ async fn perform(verb: Verb, client: &Client, rng: &mut RngStream) -> Result<(),
         Verb::Audit => {
             let capture = Some(Capture { freeze_limit_ms: FREEZE_LIMIT.as_millis() as u64 });
             client.put_job(job(AUDITOR, "sim 60000 0", "", TaskOptions { capture, ..borrows }), None).await.map(drop)
+        }
+        Verb::PutVault => client.put_job(bank(VAULT, "", Some(policy(address))), None).await.map(drop),
+        Verb::StoreVault => client.run_backup(request(&format!("{VAULT}/0"), BackupVerb::Store)).await.map(drop),
+        Verb::Maintain => {
+            let mode = *rng.pick(&[0, 0, 0, 1, 2, 3]);
+            client.maintain_repository(MaintainRepository { owner, mode }).await.map(drop)
+        }
+        Verb::Accept if rng.chance(700) => Ok(()),
+        Verb::Accept => {
+            repositories.note_accepted(address);
+            client
+                .run_backup(RunBackup { accepts_repository: true, ..request(&owner, BackupVerb::Store) })
+                .await
+                .map(drop)
+        }
+        Verb::Look => {
+            let status = client.get_volume(&owner).await?.and_then(|volume| volume.backup).unwrap_or_default();
+            if status.stored.is_some() {
+                repositories.note_known(address);
+            }
+            Ok(())
+        }
+        Verb::OwnRestic => {
+            let process = repositories.storage(|storage| storage.lock_as_operator(address));
+            let maintained = client.maintain_repository(MaintainRepository { owner, mode: 0 }).await;
+            client.pause(Duration::from_millis(rng.range(0, 6_000))).await;
+            repositories.storage(|storage| storage.unlock_as_operator(address, &process));
+            maintained.map(drop)
+        }
+        Verb::Trouble | Verb::Damage => {
+            let mishap = *rng.pick(if matches!(verb, Verb::Trouble) { Mishap::TROUBLE } else { Mishap::DAMAGE });
+            repositories.storage(|storage| storage.befall(address, mishap, rng));
+            Ok(())
+        }
+        Verb::EndTrouble => {
+            repositories.storage(|storage| storage.place(address).repair());
+            Ok(())
         }
     }
 }
@@ -182,14 +258,26 @@ pub(super) async fn adopt(client: &Client, volume: &str) -> Result<(), ClientErr
     }
 }
 
-/// Backs a new bank up, updates it, restores it, and goes back to the volume that was replaced.
-async fn exercise(client: &Client, ledger: &Ledger, number: u32) -> Result<(), BoxError> {
+/// Audits the bank's repository. Then backs a new bank up, updates it, restores it, goes back to the volume that was replaced,
+/// and damages its repository.
+async fn exercise(
+    client: &Client,
+    ledger: &Ledger,
+    address: &str,
+    number: u32,
+    rng: &mut RngStream,
+) -> Result<(), BoxError> {
     if client.is_before(format::BACKUPS).await? {
         return remove(client, &[CLERK]).await;
+    }
+    let has_maintenance = !client.is_before(format::REPOSITORIES).await?;
+    if has_maintenance && number == 0 {
+        audit::of_bank(client, ledger, address).await?;
     }
     clean_up(client).await?;
     let name = format!("{BANK}-try{number}");
     let owner = format!("{name}/0");
+    let address = &format!("{}{name}", rng.pick(&["/", "s3:backups/"]));
     let started = async |is_meant: &(dyn Fn(&Start) -> bool + Sync)| {
         let patience = Patience::begin(SETTLED_MAX / 3);
         loop {
@@ -200,36 +288,49 @@ async fn exercise(client: &Client, ledger: &Ledger, number: u32) -> Result<(), B
             }
         }
     };
-    client.put_job(bank(&name, "old", Some(policy())), None).await?;
+    client.put_job(bank(&name, "old", Some(policy(address))), None).await?;
     let first = started(&|_| true).await?;
     finish(client, request(&owner, BackupVerb::Store)).await?;
-    let stored = ledger.bank().backups(&owner);
+    let stored = ledger.repositories().backups_of(&owner);
 
-    client.put_job(bank(&name, "new", Some(policy())), None).await?;
+    client.put_job(bank(&name, "new", Some(policy(address))), None).await?;
     if started(&|start| start.label == "new").await?.backups <= stored.len() {
         ledger.violations.add("an update waits for its backup", format!("{owner} was updated without one"));
     }
 
-    finish(client, RunBackup { id: "0".into(), ..request(&owner, BackupVerb::Restore) }).await?;
+    let oldest = stored.first().ok_or("a backup has succeeded, and stored nothing")?;
+    finish(client, RunBackup { id: oldest.snapshot.short_id(), ..request(&owner, BackupVerb::Restore) }).await?;
     let restored = started(&|start| start.volume != first.volume).await?;
-    if Some(&restored.accounts) != stored.first() {
-        ledger.violations.add("a restore gives the backup", format!("{owner} found {restored:?}, of {stored:?}"));
+    if restored.accounts != oldest.accounts {
+        ledger
+            .violations
+            .add("a restore gives the backup", format!("{owner} found {restored:?}, of {:?}", oldest.accounts));
     }
     adopt(client, &first.volume).await?;
     started(&|start| start.volume == first.volume).await?;
     sometimes!("an instance went back to the volume that a restore had replaced");
+    if has_maintenance {
+        audit::Audit { client, ledger, address, owner: &owner }.with_mishap(rng).await?;
+    }
     clean_up(client).await
 }
 
-async fn finish(client: &Client, request: RunBackup) -> Result<(), BoxError> {
-    let id = client.run_backup(request).await?;
+async fn finish(client: &Client, request: RunBackup) -> Result<Task, BoxError> {
+    let task = await_end(client, client.run_backup(request).await?).await?;
+    if task.phase() == TaskPhase::Succeeded { Ok(task) } else { Err(format!("{task:?}").into()) }
+}
+
+async fn await_end(client: &Client, id: TaskId) -> Result<Task, BoxError> {
     let patience = Patience::begin(SETTLED_MAX / 3);
     loop {
         let reply = client.get_task(By::Id(id.0)).await?;
         match reply.found.unwrap_or_default() {
-            found if found.phase() == TaskPhase::Succeeded => return Ok(()),
-            found if task::is_ended(&found) => return Err(format!("{found:?}").into()),
-            _ => patience.pause(&format!("task {id} does not end: {}", reply.waiting_for)).await?,
+            found if task::is_ended(&found) => return Ok(found),
+            found => {
+                patience
+                    .pause(&format!("task {id} does not end: {}, {:?}", reply.waiting_for, found.backup_report))
+                    .await?
+            }
         }
     }
 }
@@ -240,18 +341,7 @@ async fn clean_up(client: &Client) -> Result<(), BoxError> {
     for job in jobs.filter(|job| job.name.starts_with(BANK) || [CLERK, AUDITOR].contains(&&*job.name)) {
         remove(client, &[&job.name]).await?;
     }
-    let mut after = cairn_model::ids::TaskId(0);
-    while let page = client.list_tasks(after).await?.tasks
-        && !page.is_empty()
-    {
-        for found in page {
-            after.0 = found.id;
-            if backup::work(&found).is_some() && !task::is_ended(&found) {
-                client.stop_task(after).await?;
-                return Err(format!("task {after} has not ended").into());
-            }
-        }
-    }
+    stop_tasks(client).await?;
     let all = client.list_volumes().await?;
     for volume in all.volumes.iter().filter(|volume| volume.job.starts_with(BANK) && !volume.is_deleted) {
         client.delete_volume(&volume.name, true).await?;
@@ -259,6 +349,23 @@ async fn clean_up(client: &Client) -> Result<(), BoxError> {
     for it in all.copies.into_iter().filter(|it| it.copy.as_ref().is_some_and(|copy| copy.name.starts_with(BANK))) {
         // The copy of a deleted volume may be gone already.
         let _ = client.decide_copy(DecideCopy { worker: it.worker, copy: it.copy, adopts: false }).await;
+    }
+    Ok(())
+}
+
+/// Stops the tasks that run restic, and waits for their ends.
+async fn stop_tasks(client: &Client) -> Result<(), BoxError> {
+    let mut after = TaskId(0);
+    while let page = client.list_tasks(after).await?.tasks
+        && !page.is_empty()
+    {
+        for found in page {
+            after.0 = found.id;
+            if backup::work(&found).is_some() && !task::is_ended(&found) {
+                client.stop_task(after).await?;
+                await_end(client, after).await?;
+            }
+        }
     }
     Ok(())
 }

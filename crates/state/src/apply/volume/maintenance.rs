@@ -1,0 +1,198 @@
+//! Starts the tasks that check a repository and delete its old backups, and records their results.
+//!
+//! A repository has at most one such task, and none during a restore: a restore that begins stops it. Backups go on
+//! meanwhile, and wait only while restic holds its exclusive lock.
+
+use cairn_model::error::{Fault, Reject};
+use cairn_model::ids::TaskId;
+use cairn_model::limits::MAINTAINED_VOLUMES_MAX;
+use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::{
+    BackupPolicy, BackupVerb, BackupWork, MaintainRepository, MaintainedVolume, MaintenanceMode, Repository,
+    RunBackupReply, ScheduleMaintenance, Scheduling, Task, TaskOptions, TaskPhase, TaskSpec, Volume,
+};
+use cairn_model::rules::repository::maintenance::Outcome;
+use cairn_model::rules::repository::{address, check_request};
+use cairn_model::rules::{backup, namespace};
+use cairn_model::time::{ClusterTime, WallTime};
+
+use super::backups::{failure, timeout_ms};
+use super::repositories::{of_namespace, store_maintenance};
+use super::write;
+use crate::apply::{Apply, event, task};
+use crate::rows::volume::backups::{status, task_name};
+use crate::rows::volume::repositories::{self, is_same, live_maintenance, live_restores, maintainer, maintenance};
+use crate::rows::volume::{all, find, of_owner};
+use crate::rows::{self, calendar, job};
+use crate::wording::{EventDetail, Refusal, RefusalDetail, frozen};
+
+/// Applies a user's request.
+pub(crate) fn run<'a>(
+    apply: &mut Apply<'_>,
+    request: &'a MaintainRepository,
+) -> Result<Result<RunBackupReply, Refusal<'a>>, Fault> {
+    if let Err(reject) = check_request(request) {
+        return Ok(Err(reject.into()));
+    }
+    if !rows::task::may_create(&apply.head) {
+        let limit = rows::task::live_max(&apply.head);
+        return Ok(Err(Reject::LimitReached { what: frozen::limit::UNENDED_TASKS.into(), limit }.into()));
+    }
+    let owner = &request.owner;
+    let Some(volume) = of_owner(&apply.rows, owner)? else {
+        return Ok(Err(RefusalDetail::VolumeNotFound { owner }.into()));
+    };
+    let started = start(apply, owner, &volume, request.mode())?;
+    Ok(started.map(|id| RunBackupReply { task: id.0 }).map_err(Into::into))
+}
+
+/// Applies the leader's decision.
+pub(crate) fn schedule(apply: &mut Apply<'_>, request: &ScheduleMaintenance) -> Result<RunBackupReply, Fault> {
+    if let Some(volume) = find(&apply.rows, &request.volume)?
+        && let Some((_, row)) = destination(apply, &volume)?
+        && maintenance(&row).task == request.seen
+        && rows::task::may_create(&apply.head)
+        && let Ok(id) = start(apply, &volume.owner(), &volume, MaintenanceMode::Routine)?
+    {
+        return Ok(RunBackupReply { task: id.0 });
+    }
+    Ok(RunBackupReply::default())
+}
+
+/// The policy of a volume's job, and the repository that it names.
+fn destination(apply: &Apply<'_>, volume: &Volume) -> Result<Option<(BackupPolicy, Repository)>, Fault> {
+    let job = job::find(&apply.rows, &volume.job)?.unwrap_or_default();
+    let Some(policy) = job::version(&apply.rows, &volume.job, job.version)?.and_then(|spec| spec.backup) else {
+        return Ok(None);
+    };
+    Ok(repositories::find(&apply.rows, &volume.job, &policy.repository, volume.home)?.map(|row| (policy, row)))
+}
+
+fn start<'a>(
+    apply: &mut Apply<'_>,
+    owner: &'a str,
+    volume: &Volume,
+    mode: MaintenanceMode,
+) -> Result<Result<TaskId, RefusalDetail<'a>>, Fault> {
+    let Some((policy, row)) = destination(apply, volume)? else {
+        return Ok(Err(RefusalDetail::NoRepository { owner }));
+    };
+    if rows::restore::is_held(&apply.head) {
+        return Ok(Err(RefusalDetail::ClusterIsHeld {}));
+    }
+    if let Some(task) = live_maintenance(&apply.rows, &row)? {
+        return Ok(Err(RefusalDetail::MaintenanceUnderWay { owner, task: task.id }));
+    }
+    if let Some(task) = live_restores(&apply.rows, &row)?.first() {
+        return Ok(Err(RefusalDetail::RepositoryIsRestoredFrom { owner, task: *task }));
+    }
+    let Some(worker) = maintainer(&apply.rows, &row, volume.home, ClusterTime(apply.head.cluster_time_ms))? else {
+        return Ok(Err(RefusalDetail::NoMaintainer { owner }));
+    };
+
+    let mut state = maintenance(&row);
+    let work = BackupWork {
+        verb: BackupVerb::Maintain.into(),
+        repository: policy.repository.clone(),
+        source: owner.into(),
+        expected: Some(repositories::expected(&apply.rows, &volume.job, &policy.repository, worker)?),
+        mode: mode.into(),
+        shares: state.shares(mode, calendar::now(&apply.head).unwrap_or_default()),
+        volumes: volumes_in(apply, &row)?,
+        ..BackupWork::default()
+    };
+    let job = job::find(&apply.rows, &volume.job)?.unwrap_or_default();
+    let job = job::version(&apply.rows, &volume.job, job.version)?.unwrap_or_default();
+    let (spec, options) = backup::process(&policy, backup::run_as(&job));
+    let spec = TaskSpec { name: task_name(owner, "maintenance"), timeout_ms: timeout_ms(&policy), ..spec };
+    let scheduling = Some(Scheduling { worker, ..Scheduling::default() });
+    let options = TaskOptions { backup: Some(work), scheduling, no_rerun: true, ..options };
+    let id = task::create(apply, Task { spec: Some(spec), options: Some(options), ..Task::default() })?;
+
+    state.task = id.0;
+    state.count += 1;
+    store_maintenance(apply, &row, &state)?;
+    Ok(Ok(id))
+}
+
+/// The volumes whose jobs name a repository. If they are too many for one task, each maintenance takes the next ones.
+fn volumes_in(apply: &Apply<'_>, row: &Repository) -> Result<Vec<MaintainedVolume>, Fault> {
+    let mut volumes = Vec::new();
+    for volume in all(&apply.rows)? {
+        if !volume.is_deleted
+            && namespace::of(&volume.job) == row.namespace
+            && let Some((policy, other)) = destination(apply, &volume)?
+            && is_same(&other, row)
+        {
+            let key = address::key(&volume.job, &policy.repository);
+            let newest = status(&volume).stored.filter(|stored| stored.repository == key);
+            volumes.push(MaintainedVolume { source: volume.owner(), volume: volume.name, keep: policy.keep, newest });
+        }
+    }
+    if volumes.len() > MAINTAINED_VOLUMES_MAX {
+        let first = maintenance(row).count as usize * MAINTAINED_VOLUMES_MAX % volumes.len();
+        volumes.rotate_left(first);
+        volumes.truncate(MAINTAINED_VOLUMES_MAX);
+    }
+    Ok(volumes)
+}
+
+/// Keeps maintenance away from a repository until a restore has ended.
+pub(super) fn on_restore_started(apply: &mut Apply<'_>, row: &Repository, restore: TaskId) -> Result<(), Fault> {
+    let mut state = maintenance(row);
+    state.restores = live_restores(&apply.rows, row)?;
+    state.restores.push(restore.0);
+    store_maintenance(apply, row, &state)?;
+    if let Some(running) = live_maintenance(&apply.rows, row)? {
+        sometimes!("a restore stopped a maintenance");
+        let _ = task::stop(apply, TaskId(running.id))?;
+    }
+    Ok(())
+}
+
+pub(super) fn on_ended(apply: &mut Apply<'_>, task: &Task, work: &BackupWork) -> Result<(), Fault> {
+    let rows = of_namespace(apply, namespace::of(&work.source))?;
+    let Some(row) = rows.iter().find(|row| maintenance(row).task == task.id) else { return Ok(()) };
+    let report = task.backup_report.clone().unwrap_or_default();
+    let reason = task.attempts.last().and_then(|attempt| attempt.exit.as_ref()).map(|exit| exit.reason());
+    let outcome = match reason {
+        // The task fails for its user, but the maintenance has done its work.
+        _ if task.phase() == TaskPhase::Succeeded || report.damage.is_some() => Outcome::Finished,
+        Some(Reason::Exited | Reason::TimedOut | Reason::NotStarted) => Outcome::Failed(failure(task)),
+        Some(_) | None => Outcome::Interrupted,
+    };
+
+    let owner = &work.source;
+    let detail = match (&report.damage, &outcome) {
+        (Some(damage), _) => Some(EventDetail::RepositoryDamaged { owner, task: task.id, finding: &damage.finding }),
+        (None, Outcome::Failed(reason)) => Some(EventDetail::MaintenanceFailed { owner, task: task.id, reason }),
+        (None, Outcome::Finished | Outcome::Interrupted) => None,
+    };
+    if let Some(detail) = detail {
+        event::note_job(apply, backup::job_of(owner), detail)?;
+    }
+    let mut state = maintenance(row);
+    let now = calendar::now(&apply.head).unwrap_or_default();
+    state.record(&work.shares, &report, outcome, [WallTime(task.submitted_at_ms), now]);
+    store_maintenance(apply, row, &state)?;
+    if report.is_checked {
+        note_missing(apply, work, &report.missing)?;
+    }
+    Ok(())
+}
+
+/// Marks the volumes whose newest backup the repository lacks, unless they have been backed up since.
+fn note_missing(apply: &mut Apply<'_>, work: &BackupWork, missing: &[String]) -> Result<(), Fault> {
+    for MaintainedVolume { volume, newest, .. } in &work.volumes {
+        if let Some(newest) = newest
+            && let Some(mut volume) = find(&apply.rows, volume)?
+            && let Some(stored) = volume.backup.as_mut().and_then(|status| status.stored.as_mut())
+            && stored.id == newest.id
+            && stored.is_missing != missing.contains(&stored.id)
+        {
+            stored.is_missing = !stored.is_missing;
+            write(apply, &volume)?;
+        }
+    }
+    Ok(())
+}

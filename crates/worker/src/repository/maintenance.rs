@@ -1,0 +1,218 @@
+//! Checks a repository, repairs it on request, and deletes the backups that their retention does not keep.
+//!
+//! 1. Check the structure, and read the shares of the data that are due. This takes no lock, so backups go on.
+//! 2. If there is damage, stop. Backups that may not restore must not displace older ones that do.
+//! 3. Forget the expired backups, confirm that they are gone, and only then prune.
+//!
+//! A repair is never automatic. [`MaintenanceMode::Repair`] deletes no backup, and [`MaintenanceMode::DeleteDamaged`] only
+//! one that has failed to restore because of wrong or missing data.
+
+use cairn_model::io::restic::{Error, Findings, Process, Reading, Restic, Result, Snapshot};
+use cairn_model::limits::DATA_SHARES;
+use cairn_model::proto::v1::repository_damage::Remedy;
+use cairn_model::proto::v1::{MaintenanceMode, RepositoryDamage};
+use cairn_model::rules::repository::maintenance::describe_damage;
+
+use super::{Session, failed, quoted};
+
+/// How many files a remedy names. Their paths have up to 74 bytes.
+const FILES_NAMED_MAX: usize = 4;
+
+/// What one maintenance is to check.
+pub struct Check<'a> {
+    /// Whether it also repairs.
+    pub mode: MaintenanceMode,
+    /// The shares of the data that it reads.
+    pub shares: &'a [u32],
+    /// Selects the backups that it may delete if they are damaged. The repository may also have those of other clients.
+    pub is_own: &'a (dyn Fn(&Snapshot) -> bool + Sync),
+    /// The command that starts this maintenance, for remedies.
+    pub command: &'a str,
+}
+
+impl<R: Restic + Process> Session<'_, R> {
+    /// Checks the repository, and reports its damage. Returns whether it is whole.
+    ///
+    /// # Errors
+    /// It is damaged, unless a repair has done all that it can. Or a command has failed, and nothing is known.
+    pub async fn check(&mut self, check: &Check<'_>) -> Result<bool> {
+        let findings = match check.mode {
+            MaintenanceMode::Routine | MaintenanceMode::ReadAll => self.examine(check.shares).await?,
+            MaintenanceMode::Repair => self.repair().await?,
+            MaintenanceMode::DeleteDamaged => self.delete_damaged(check).await?,
+        };
+        let damage = match findings {
+            Some(findings) => Some(self.diagnose(findings, check.mode).await?),
+            None => None,
+        };
+        self.update(|report| {
+            report.is_checked = true;
+            report.damage.clone_from(&damage);
+        });
+        let Some(damage) = damage else { return Ok(true) };
+        sometimes!("a maintenance found damage");
+        let text = describe_damage(&damage, check.command);
+        if check.mode == MaintenanceMode::Repair && damage.remedy() == Remedy::BackUp {
+            self.restic.say(&format!("warning: the damaged data is out, but the repository still {text}"));
+            return Ok(false);
+        }
+        failed(format!("the repository {text}"))
+    }
+
+    /// The structure comes first, because restic 0.14 asks for each missing file for most of a minute.
+    async fn examine(&mut self, shares: &[u32]) -> Result<Option<Findings>> {
+        self.restic.say("checking the repository's structure");
+        if let Some(findings) = self.confirmed(Reading::Structure).await? {
+            return Ok(Some(findings));
+        }
+        if shares.len() >= DATA_SHARES as usize {
+            return self.read(Reading::All).await;
+        }
+        for share in shares {
+            if let Some(findings) = self.read(Reading::Share(*share)).await? {
+                return Ok(Some(findings));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read(&mut self, reading: Reading) -> Result<Option<Findings>> {
+        let shares = match reading {
+            Reading::Share(share) => {
+                self.restic.say(&format!("reading share {} of {DATA_SHARES} of the stored data", share + 1));
+                share..share + 1
+            }
+            Reading::All | Reading::Structure => {
+                self.restic.say("reading all stored data");
+                0..DATA_SHARES
+            }
+        };
+        let findings = self.confirmed(reading).await?;
+        if findings.as_ref().is_none_or(|it| it.damaged_packs.is_empty() && !it.is_index_wrong) {
+            self.update(|report| {
+                report.read_shares.retain(|share| !shares.contains(share));
+                report.read_shares.extend(shares);
+            });
+        }
+        Ok(findings)
+    }
+
+    /// A check takes no lock, so a file that another client has just pruned looks missing. Wrong bytes need no second look.
+    async fn confirmed(&self, reading: Reading) -> Result<Option<Findings>> {
+        match self.restic.check(reading).await? {
+            Some(findings) if findings.is_index_wrong && findings.damaged_packs.is_empty() => {
+                self.restic.check(reading).await
+            }
+            findings => Ok(findings),
+        }
+    }
+
+    /// Takes missing and damaged data out of the index, so that the next backup stores it again. Returns what is left.
+    async fn repair(&mut self) -> Result<Option<Findings>> {
+        let restic = self.restic;
+        restic.say("checking the repository's structure");
+        if self.confirmed(Reading::Structure).await?.is_some_and(|findings| findings.is_index_wrong) {
+            restic.say("rebuilding the index");
+            self.with_exclusive_lock(|| restic.rebuild_index()).await?;
+        }
+        let Some(findings) = self.read(Reading::All).await? else { return Ok(None) };
+        if findings.damaged_packs.is_empty() || !restic.can_salvage().await? {
+            return Ok(Some(findings));
+        }
+        restic.say(&format!("saving what is whole of {} damaged files", findings.damaged_packs.len()));
+        self.with_exclusive_lock(|| restic.salvage(&findings.damaged_packs)).await?;
+        self.read(Reading::All).await
+    }
+
+    async fn delete_damaged(&mut self, check: &Check<'_>) -> Result<Option<Findings>> {
+        let restic = self.restic;
+        let Some(findings) = self.repair().await? else { return Ok(None) };
+        // restic prunes nothing while a snapshot cannot be read.
+        if !findings.damaged_snapshots.is_empty() {
+            return Ok(Some(findings));
+        }
+        let mut own = self.list().await?.snapshots;
+        own.retain(|snapshot| (check.is_own)(snapshot));
+        restic.say(&format!("reading each of {} backups", own.len()));
+        let mut damaged = Vec::new();
+        for snapshot in own {
+            match restic.read_through(&snapshot).await {
+                Ok(()) => {}
+                Err(Error::Damaged(why)) => {
+                    restic.say(&format!(
+                        "backup {} of {} cannot be restored: {why}",
+                        snapshot.short_id(),
+                        snapshot.host
+                    ));
+                    damaged.push(snapshot.id);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        sometimes!(!damaged.is_empty(), "damaged backups were deleted");
+        self.forget(&damaged).await?;
+        // restic refuses to prune while a snapshot lacks data.
+        if let Some(findings) = self.confirmed(Reading::Structure).await? {
+            return Ok(Some(findings));
+        }
+        restic.say("pruning");
+        self.with_exclusive_lock(|| restic.prune(true)).await?;
+        self.read(Reading::All).await
+    }
+
+    async fn diagnose(&self, findings: Findings, mode: MaintenanceMode) -> Result<RepositoryDamage> {
+        let has_tried_all = mode == MaintenanceMode::DeleteDamaged;
+        let mut files = Vec::new();
+        let remedy = if findings.is_index_wrong {
+            Remedy::Repair
+        } else if !findings.damaged_packs.is_empty() && !has_tried_all {
+            if self.restic.can_salvage().await? { Remedy::Repair } else { Remedy::DeleteDamaged }
+        } else if !findings.damaged_snapshots.is_empty() {
+            let mut ids = self.restic.snapshot_ids().await?;
+            ids.retain(|id| findings.damaged_snapshots.iter().any(|start| id.starts_with(start)));
+            files.extend(ids.iter().map(|id| format!("snapshots/{id}")));
+            Remedy::ByHand
+        } else if has_tried_all {
+            files.extend(findings.damaged_packs.iter().map(|id| format!("data/{id:.2}/{id}")));
+            Remedy::ByHand
+        } else {
+            Remedy::BackUp
+        };
+        files.truncate(FILES_NAMED_MAX);
+        Ok(RepositoryDamage { finding: quoted(&findings.text), remedy: remedy.into(), files, shares: Vec::new() })
+    }
+
+    /// Deletes backups, and the data that no other has.
+    ///
+    /// # Errors
+    /// A command has failed, or the storage forbids deletions.
+    pub async fn expire(&mut self, ids: &[String]) -> Result<()> {
+        let restic = self.restic;
+        self.forget(ids).await?;
+        // An earlier maintenance may have been stopped between the two steps, so this does not depend on `ids`.
+        restic.say("pruning");
+        self.with_exclusive_lock(|| restic.prune(false)).await
+    }
+
+    /// `forget --prune` of restic 0.18 would delete the data of a snapshot that the storage has refused to delete.
+    async fn forget(&mut self, ids: &[String]) -> Result<()> {
+        const HINT: &str =
+            "If the storage forbids deletions, keep all backups, and let another client delete the old ones";
+        /// Each id takes 65 bytes of the command line.
+        const IDS_AT_ONCE_MAX: usize = 1_000;
+        let restic = self.restic;
+        if ids.is_empty() {
+            return Ok(());
+        }
+        for some in ids.chunks(IDS_AT_ONCE_MAX) {
+            if let Err(error) = self.with_exclusive_lock(|| restic.forget(some)).await {
+                return failed(format!("cannot delete old backups: {error}. {HINT}"));
+            }
+        }
+        if let Some(id) = restic.snapshot_ids().await?.iter().find(|id| ids.contains(id)) {
+            return failed(format!("cannot delete old backups: {id:.8} is still there. {HINT}"));
+        }
+        restic.say(&format!("deleted {} {}", ids.len(), if ids.len() == 1 { "backup" } else { "backups" }));
+        Ok(())
+    }
+}

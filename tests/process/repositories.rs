@@ -1,0 +1,264 @@
+//! What happens to a repository of backups, with the real restic: it vanishes, rots, and is locked by other clients.
+//!
+//! The simulator has the same faults. These tests check that restic answers as the simulated one does.
+//!
+//! The directory `repository` is an empty repository with the password `sesame`. Its key is cheap to derive, which saves half
+//! a second in each command, and it has a shared lock from the year 2020.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use super::running::{Running, node, text, until};
+use super::volume_backups::Site;
+
+/// Writes 1 MB of random data once, and changes nothing afterwards.
+const JOB: &str = r#"
+name = "db"
+run = "always"
+run_as = "nobody"
+volumes = ["data"]
+update = { min_healthy = "off" }
+command = ["sh", "-c", "cd $VOLUME_DATA; [ -e rows ] || { head -c 1M /dev/urandom >new; mv new rows; }; exec sleep 600"]
+"#;
+
+/// A site whose service `db` has the given `backup` table. `DIR` in that stands for the site's directory.
+fn deploy(backup: &str) -> Site {
+    let site = Site::start(tempfile::tempdir().unwrap(), &[]);
+    site.cairn(0, "kv put password sesame");
+    let backup = backup.replace("DIR", site.dir.path().to_str().unwrap());
+    let file = format!("{JOB}[backup]\n{backup}\n[backup.env]\nRESTIC_PASSWORD = '{{key:password}}'\n");
+    fs::write(site.dir.path().join("db.toml"), file).unwrap();
+    site.cairn(0, "job run db.toml");
+    until("the data is written", || !checksum(&site).is_empty());
+    site
+}
+
+/// Like [`deploy`], with a first backup in the directory that it returns.
+fn backed_up(keep: u32) -> (Site, PathBuf) {
+    let site = deploy(&format!("to = 'DIR/repositories/db'\nkeep = {{ last = {keep} }}"));
+    let repository = site.dir.path().join("repositories/db");
+    create_repository(&repository);
+    site.cairn(0, "volume backup db/0");
+    (site, repository)
+}
+
+fn create_repository(path: &Path) {
+    let script =
+        "cp -r \"$0\" \"$1\"; cd \"$1\"; mkdir data index snapshots; chown -R nobody:nogroup .; chmod -R g+rwXs .";
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/repository");
+    succeed(Command::new("sh").args(["-ec", script, source]).arg(path));
+}
+
+fn checksum(site: &Site) -> String {
+    text(&site.command("task exec db/0 -- sh -c 'cksum <$VOLUME_DATA/rows'").output().unwrap().stdout)
+}
+
+fn until_problem(site: &Site, words: &str) {
+    until(words, || site.server.status()["problems"].to_string().contains(words));
+}
+
+fn until_no_problem(site: &Site) {
+    until("no problem of backups", || !site.server.status()["problems"].to_string().contains("backup"));
+}
+
+/// Creates a repository with a new id, as the user of tasks.
+fn restic_init(repository: &Path) {
+    let mut command = Command::new("setpriv");
+    command.args(["--reuid=nobody", "--regid=nogroup", "--clear-groups", "restic", "--no-cache", "init"]);
+    succeed(command.env("RESTIC_REPOSITORY", repository).env("RESTIC_PASSWORD", "sesame").current_dir("/"));
+}
+
+#[track_caller]
+fn succeed(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", text(&output.stderr));
+}
+
+/// The files below a directory, the largest first.
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            found.extend(files(&path));
+        } else if !path.to_string_lossy().contains("-tmp-") {
+            found.push(path);
+        }
+    }
+    found.sort_by_key(|path| std::cmp::Reverse(fs::metadata(path).map_or(0, |metadata| metadata.len())));
+    found
+}
+
+fn flip_a_byte(path: &Path) {
+    let mut bytes = fs::read(path).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+/// Starts a command, and returns once it has said `words`.
+fn spawn_until(site: &Site, line: &str, words: &str) -> Child {
+    let mut child = site.command(line).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let mut said = Vec::new();
+    let has_said = lines.by_ref().inspect(|line| said.push(line.clone())).any(|line| line.contains(words));
+    assert!(has_said, "{line}: {said:?}");
+    std::thread::spawn(move || lines.for_each(|line| println!("{line}")));
+    child
+}
+
+#[test]
+fn a_repository_that_is_gone_or_replaced_is_used_only_once_it_is_accepted() {
+    let (site, repository) = backed_up(5);
+    let away = repository.with_extension("away");
+    fs::rename(&repository, &away).unwrap();
+    site.says(1, "volume backup db/0", "the repository is gone");
+    assert!(!repository.exists());
+    until_problem(&site, "--new-repository");
+
+    restic_init(&repository);
+    site.says(1, "volume backup db/0", "the earlier backups went to");
+    site.says(1, "volume maintain db/0", "the earlier backups went to");
+    site.cairn(0, "volume backup db/0 --new-repository");
+    site.cairn(0, "volume backup db/0");
+    fs::remove_dir_all(&repository).unwrap();
+    site.says(0, "volume backup db/0 --new-repository", "created the repository");
+    until_no_problem(&site);
+}
+
+#[test]
+fn lost_data_is_a_problem_and_the_next_backup_after_a_repair_heals_it() {
+    let (site, repository) = backed_up(1);
+    let before = checksum(&site);
+    site.says(0, "volume maintain db/0 --read-all", "is whole");
+    assert!(site.json("volume backups db/0")[0]["verified_ms"].is_u64());
+
+    fs::remove_file(&files(&repository.join("data"))[0]).unwrap();
+    site.cairn(0, "volume backup db/0");
+    site.says(1, "volume maintain db/0", "--repair");
+    until_problem(&site, "is damaged");
+    assert_eq!(files(&repository.join("snapshots")).len(), 2, "damage must stop the retention");
+
+    site.says(0, "volume maintain db/0 --repair", "now take a backup");
+    site.cairn(0, "volume backup db/0");
+    site.says(0, "volume maintain db/0 --delete-damaged", "is whole");
+    until_no_problem(&site);
+    site.cairn(0, "volume restore db/0");
+    assert_eq!(checksum(&site), before);
+}
+
+#[test]
+fn wrong_data_is_deleted_with_its_backups_on_request() {
+    let (site, repository) = backed_up(5);
+    let before = checksum(&site);
+    flip_a_byte(&files(&repository.join("data"))[0]);
+    site.says(1, "volume maintain db/0 --read-all", "is damaged");
+    site.says(0, "volume backup db/0", "warning: the repository is damaged");
+
+    site.says(0, "volume maintain db/0 --delete-damaged", "deleted 2 backups");
+    site.cairn(0, "volume backup db/0");
+    until_no_problem(&site);
+    site.cairn(0, "volume restore db/0");
+    assert_eq!(checksum(&site), before);
+}
+
+#[test]
+fn a_restore_takes_an_older_backup_only_by_its_id() {
+    let (site, repository) = backed_up(5);
+    let snapshots = repository.join("snapshots");
+    let older = files(&snapshots).remove(0);
+    site.cairn(0, "volume backup db/0");
+    let newer = files(&snapshots).into_iter().find(|path| *path != older).unwrap();
+    flip_a_byte(&newer);
+    let option = format!("--backup {:.8}", older.file_name().unwrap().to_str().unwrap());
+    site.says(1, "volume restore db/0", &option);
+    fs::remove_file(&newer).unwrap();
+    site.says(1, "volume restore db/0", &option);
+    site.says(0, "volume maintain db/0", "is gone");
+    until_problem(&site, "has lost the newest backup");
+    site.cairn(0, &format!("volume restore db/0 {option}"));
+}
+
+#[test]
+fn a_dead_lock_is_removed_and_a_live_one_delays_only_the_deletions() {
+    let (site, repository) = backed_up(1);
+    let locks = repository.join("locks");
+    let dead_lock = files(&locks).remove(0);
+
+    // restic's own `unlock` would take this one for dead: the task's user cannot signal a process of root.
+    let mut command = Command::new("restic");
+    command.args(["--no-cache", "backup", "--stdin", "--quiet", "--repo"]).arg(&repository);
+    let mut live = command.env("RESTIC_PASSWORD", "sesame").stdin(Stdio::piped()).spawn().unwrap();
+    until("the lock is taken", || files(&locks).len() == 2);
+    let live_lock = files(&locks).into_iter().find(|path| *path != dead_lock).unwrap();
+
+    site.cairn(0, "volume backup db/0");
+    let mut maintenance = spawn_until(&site, "volume maintain db/0", "removed the expired locks");
+    assert!(live_lock.exists() && !dead_lock.exists());
+    site.cairn(0, "volume backup db/0");
+    assert!(maintenance.try_wait().unwrap().is_none());
+
+    live.stdin.take().unwrap().write_all(b"data").unwrap();
+    assert!(live.wait().unwrap().success());
+    assert!(maintenance.wait().unwrap().success());
+}
+
+#[test]
+fn a_password_in_an_address_is_shown_only_to_deployers() {
+    // Nothing listens on port 1.
+    let site = deploy("to = 'rest:http://backups:tangerine@127.0.0.1:1/db'\ntimeout = '1m'");
+    let mut backup = spawn_until(&site, "volume backup db/0", "task");
+    let processes = text(&Command::new("ps").args(["-eo", "args"]).output().unwrap().stdout);
+    assert!(!processes.contains("tangerine@"), "{processes}");
+    backup.kill().unwrap();
+    backup.wait().unwrap();
+    for line in ["job status db", "job list", "task status db/backup-0", "task list --all", "volume list", "events"] {
+        for shown in [site.cairn(0, line), site.json(line).to_string()] {
+            assert!(!shown.contains("tangerine"), "{line}: {shown}");
+        }
+    }
+    site.says(0, "job export db", "backups:tangerine@");
+}
+
+#[test]
+fn a_server_creates_no_repository_and_maintains_the_one_that_it_knows() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).unwrap();
+    let repository = dir.path().join("repository");
+    let variables = dir.path().join("restic.env");
+    fs::write(&variables, "RESTIC_PASSWORD=sesame\n").unwrap();
+    fs::set_permissions(&variables, fs::Permissions::from_mode(0o600)).unwrap();
+    let options = format!(
+        "--bootstrap --backup-every 3s --backup-keep 1 --backup-to {} --backup-env {} --backup-encrypt-to {}",
+        repository.display(),
+        variables.display(),
+        age::x25519::Identity::generate().to_public()
+    );
+    let server = Running::member(dir.path(), "n1", "127.0.0.1:0", &Vec::from_iter(options.split(' ')));
+    let maintain = |status: i32, option: &[&str], words: &str| {
+        let mut command = node();
+        let output = command.args(["snapshot", "maintain"]).args(option).env("CAIRN_ENDPOINTS", &server.address);
+        let output = output.output().unwrap();
+        let said = text(&output.stdout) + &text(&output.stderr);
+        assert!(output.status.code() == Some(status) && said.contains(words), "{option:?}: {said}");
+    };
+    maintain(1, &[], "restic init");
+    assert!(!repository.exists());
+
+    let snapshots = || files(&repository.join("snapshots"));
+    create_repository(&repository);
+    until("two backups", || snapshots().len() >= 2);
+    let before = snapshots();
+    maintain(0, &["--read-all"], "all its data was read");
+    assert!(before.iter().any(|path| !path.exists()));
+
+    fs::rename(&repository, dir.path().join("away")).unwrap();
+    restic_init(&repository);
+    maintain(1, &[], "--new-repository");
+    until("the problem", || server.status()["problems"].to_string().contains("--new-repository"));
+    assert_eq!(snapshots(), [] as [PathBuf; 0]);
+    maintain(0, &["--new-repository"], "was checked");
+    until("a backup", || !snapshots().is_empty());
+}
