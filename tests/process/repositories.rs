@@ -223,6 +223,26 @@ fn a_password_in_an_address_is_shown_only_to_deployers() {
 }
 
 #[test]
+fn ssh_gets_its_key_as_the_user_of_tasks_and_its_words_reach_the_user() {
+    let site = deploy("to = 'sftp:backups@127.0.0.1:/db'");
+    let dir = site.dir.path();
+    // This stands in for ssh. It reads the files that its arguments name.
+    let script =
+        "#!/bin/sh\necho \"$(id -un) has $(cat ssh-key ssh-known-hosts | xargs) for $*\" >&2; sleep 1; exit 255\n";
+    fs::write(dir.join("ssh"), script).unwrap();
+    fs::set_permissions(dir.join("ssh"), fs::Permissions::from_mode(0o755)).unwrap();
+    let path = format!("{}:{}", dir.display(), std::env::var("PATH").unwrap());
+    let file = fs::read_to_string(dir.join("db.toml")).unwrap();
+    let more = format!("PATH = '{path}'\nSSH_PRIVATE_KEY = '{{key:password}}'\nSSH_KNOWN_HOSTS = 'hosts'\n");
+    fs::write(dir.join("db.toml"), file + &more).unwrap();
+    site.cairn(0, "job run db.toml");
+    let said = site.cairn(1, "volume backup db/0");
+    for words in ["nobody has *** hosts", "-i ssh-key -o UserKnownHostsFile=ssh-known-hosts -l backups 127.0.0.1"] {
+        assert!(said.lines().last().unwrap().contains(words), "{said}");
+    }
+}
+
+#[test]
 fn a_server_creates_no_repository_and_maintains_the_one_that_it_knows() {
     let dir = tempfile::tempdir().unwrap();
     fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).unwrap();

@@ -2,7 +2,9 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::process::Command;
+use std::time::SystemTime;
 
 use serde_json::Value;
 
@@ -174,4 +176,51 @@ fn a_job_reads_a_private_copy_of_one_moment() {
     let volumes =
         || fs::read_dir(site.dir.path().join("w2/volumes")).unwrap().flatten().filter(|it| it.path().is_dir());
     until("the capture is deleted", || volumes().count() == 1);
+}
+
+/// A disk of its own for a worker.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    fn mount(path: PathBuf, mebibytes: u32) -> Self {
+        let options = format!("size={mebibytes}m,mode=700");
+        let mut command = Command::new("mount");
+        assert!(
+            command.args(["--mkdir", "-t", "tmpfs", "-o", &options, "none"]).arg(&path).status().unwrap().success()
+        );
+        Self(path)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+#[test]
+fn unused_artifacts_make_way_for_a_capture_and_a_command_frees_them() {
+    let dir = tempfile::tempdir().unwrap();
+    // A worker keeps 1 GiB free, so it has room for three of the four parts of 40 MiB below.
+    let disk = SmallDisk::mount(dir.path().join("w2"), 1024 + 140);
+    let site = Site::start(dir, &[]);
+    site.cairn(0, "kv put password right");
+    site.write_ledger("backup = { to = 'DIR/repositories/db', env = { RESTIC_PASSWORD = '{key:password}' } }");
+    site.cairn(0, "job run db.toml");
+    for byte in [1, 2] {
+        fs::write(site.dir.path().join("part"), vec![byte; 40 << 20]).unwrap();
+        fs::write(site.dir.path().join("use.toml"), "name = 'use'\ncommand = ['true']\nartifacts = ['part']").unwrap();
+        site.cairn(0, "job run use.toml");
+    }
+    site.cairn(0, "task exec db/0 -- sh -c 'head -c 40M /dev/urandom >$VOLUME_DATA/rows'");
+    site.says(0, "worker prune 2", "were used in the last five minutes");
+
+    let blobs = || Vec::from_iter(fs::read_dir(disk.0.join("files")).unwrap().map(|entry| entry.unwrap().path()));
+    for blob in blobs() {
+        fs::File::open(blob).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    }
+    site.cairn(0, "volume backup db/0");
+    assert_eq!(blobs().len(), 1);
+    assert_eq!(site.json("worker prune 2")["freed_bytes"], 40 << 20);
+    assert_eq!(blobs().len(), 0);
 }
