@@ -359,9 +359,10 @@ impl Restic for SimRestic {
         self.read(|files| Ok(files.locks.values().map(listed).collect()))
     }
 
-    /// Every third node is not root.
+    /// Every second node is not root.
     fn unlock_host(&self) -> Option<String> {
-        self.host.is_multiple_of(3).then(|| self.host_name())
+        let is_root = self.host.is_multiple_of(2);
+        if is_root { None } else { Some(self.host_name()) }
     }
 
     async fn unlock(&self) -> Result<()> {

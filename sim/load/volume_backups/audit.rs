@@ -3,7 +3,10 @@
 //!
 //! An error is no verdict. The exercise is repeated after one, for as long as the run's patience lasts.
 
+use std::time::Duration;
+
 use cairn_model::error::Reject;
+use cairn_model::io::restic::LOCK_EXPIRY;
 use cairn_model::io::{BoxError, RngStream};
 use cairn_model::limits::DATA_SHARES;
 use cairn_model::proto::v1::exit::Reason;
@@ -12,7 +15,7 @@ use cairn_model::rules::backup::job_of;
 use cairn_sdk::client::{Client, ClientError};
 
 use super::{BANK, await_end, finish, policy, request, stop_tasks};
-use crate::host::storage::{Mishap, hex};
+use crate::host::storage::{Mishap, SPEED, hex};
 use crate::oracle::attempts::Ledger;
 use crate::oracle::repositories::KEPT;
 
@@ -119,7 +122,13 @@ impl Audit<'_> {
         match mishap {
             Mishap::Vanishes | Mishap::IsReplaced | Mishap::RefusesReads => self.expect_refusal(mishap).await?,
             Mishap::ForbidsDeletions | Mishap::DeadSharedLock | Mishap::DeadExclusiveLock => {
-                let _own = repositories.storage(|storage| storage.lock_as_operator(self.address));
+                // The operator's own restic is at work meanwhile, perhaps for longer than a dead lock lasts.
+                let own = repositories.storage(|storage| storage.lock_as_operator(self.address));
+                let lasts = Duration::from_millis(rng.range(0, (LOCK_EXPIRY * 3 / SPEED).as_millis() as u64));
+                madsim::task::spawn(async move {
+                    madsim::time::sleep(lasts).await;
+                    drop(own);
+                });
                 if !self.back_up().await? {
                     self.ledger
                         .violations
