@@ -270,7 +270,7 @@ impl Restic for SimRestic {
     async fn forget(&self, ids: &[String]) -> Result<()> {
         self.exclusively(Change::Forget, |place| {
             if place.forbids_deletions {
-                return if self.is_old() { failed("Access Denied") } else { Ok(()) };
+                return if self.is_old() { Err(Error::DeletionRefused("Access Denied".into())) } else { Ok(()) };
             }
             place.files.backups.retain(|_, backup| backup.is_rotten || !ids.contains(&backup.snapshot.id));
             Ok(())

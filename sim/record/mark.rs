@@ -132,6 +132,7 @@ pub const MARKS: &[&str] = &[
     "a request of one of etcd's clients waited for another leader",
     "a request to campaign waited for the disk",
     "a restore failed after it had reverted the disk",
+    "a restore met damage",
     "a restore refused to take an older backup",
     "a restore stopped a maintenance",
     "a restored cluster went on with the data from after its backup",

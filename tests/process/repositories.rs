@@ -150,18 +150,33 @@ fn lost_data_is_a_problem_and_the_next_backup_after_a_repair_heals_it() {
 }
 
 #[test]
-fn wrong_data_is_deleted_with_its_backups_on_request() {
-    let (site, repository) = backed_up(5);
-    let before = checksum(&site);
-    flip_a_byte(&files(&repository.join("data"))[0]);
-    site.says(1, "volume maintain db/0 --read-all", "is damaged");
-    site.says(0, "volume backup db/0", "warning: the repository is damaged");
+fn wrong_data_is_a_problem_once_a_restore_meets_it_and_is_deleted_on_request() {
+    // The larger file has the content, and the smaller one the list of files.
+    for damaged in [0, 1] {
+        let (site, repository) = backed_up(5);
+        let before = checksum(&site);
+        flip_a_byte(&files(&repository.join("data"))[damaged]);
+        site.says(1, "volume restore db/0", "--repair");
+        until_problem(&site, "is damaged");
+        site.says(1, "volume maintain db/0", "is damaged");
+        site.says(0, "volume backup db/0", "warning: the repository is damaged");
 
-    site.says(0, "volume maintain db/0 --delete-damaged", "deleted 2 backups");
+        site.says(0, "volume maintain db/0 --delete-damaged", "cannot be restored");
+        site.cairn(0, "volume backup db/0");
+        until_no_problem(&site);
+        site.cairn(0, "volume restore db/0");
+        assert_eq!(checksum(&site), before);
+    }
+}
+
+#[test]
+fn a_damaged_index_fails_a_backup_with_its_remedy() {
+    let (site, repository) = backed_up(5);
+    flip_a_byte(&files(&repository.join("index"))[0]);
+    site.says(1, "volume backup db/0", "--repair");
+    site.says(0, "volume maintain db/0 --repair", "is whole");
     site.cairn(0, "volume backup db/0");
     until_no_problem(&site);
-    site.cairn(0, "volume restore db/0");
-    assert_eq!(checksum(&site), before);
 }
 
 #[test]
@@ -256,10 +271,12 @@ fn a_server_creates_no_repository_and_maintains_the_one_that_it_knows() {
         variables.display(),
         age::x25519::Identity::generate().to_public()
     );
-    let server = Running::member(dir.path(), "n1", "127.0.0.1:0", &Vec::from_iter(options.split(' ')));
+    let options = Vec::from_iter(options.split(' '));
+    let mut server = Running::member(dir.path(), "n1", "127.0.0.1:0", &options);
+    let address = server.address.clone();
     let maintain = |status: i32, option: &[&str], words: &str| {
         let mut command = node();
-        let output = command.args(["snapshot", "maintain"]).args(option).env("CAIRN_ENDPOINTS", &server.address);
+        let output = command.args(["snapshot", "maintain"]).args(option).env("CAIRN_ENDPOINTS", &address);
         let output = output.output().unwrap();
         let said = text(&output.stdout) + &text(&output.stderr);
         assert!(output.status.code() == Some(status) && said.contains(words), "{option:?}: {said}");
@@ -268,14 +285,20 @@ fn a_server_creates_no_repository_and_maintains_the_one_that_it_knows() {
     assert!(!repository.exists());
 
     let snapshots = || files(&repository.join("snapshots"));
-    create_repository(&repository);
+    // The server must not see half of a repository.
+    create_repository(&dir.path().join("new"));
+    fs::rename(dir.path().join("new"), &repository).unwrap();
     until("two backups", || snapshots().len() >= 2);
     let before = snapshots();
     maintain(0, &["--read-all"], "all its data was read");
     assert!(before.iter().any(|path| !path.exists()));
 
+    // It remembers the repository through a restart.
+    server.signal("-TERM");
+    assert!(server.child.wait().unwrap().success());
     fs::rename(&repository, dir.path().join("away")).unwrap();
     restic_init(&repository);
+    let server = Running::member(dir.path(), "n1", &address, &options[1..]);
     maintain(1, &[], "--new-repository");
     until("the problem", || server.status()["problems"].to_string().contains("--new-repository"));
     assert_eq!(snapshots(), [] as [PathBuf; 0]);

@@ -186,6 +186,29 @@ fn a_restore_stops_the_maintenance_and_keeps_the_next_away() {
 }
 
 #[test]
+fn a_check_verifies_nothing_that_is_still_being_stored_or_that_it_has_seen_damaged() {
+    let mut cluster = Cluster::new(NEWEST);
+    cluster.deploy("db", 1, "s3:bucket");
+    cluster.back_up("db/0", "aa");
+    let maintain = |cluster: &mut Cluster, mut report: Value, reason: &str| {
+        cluster.wait(HOUR);
+        cluster.send(json!({"maintain_repository": {"owner": "db/0", "mode": "MAINTENANCE_MODE_REPAIR"}})).unwrap();
+        cluster.wait(Duration::ZERO);
+        let task = cluster.running(BackupVerb::Maintain).remove(0);
+        report["read_shares"] = json!(work_of(&task).shares);
+        cluster.report(&task, report);
+        cluster.end(&task, reason, 0);
+        let row = cairn_state::volume::repositories::find(&cluster.0.view().1, "db", "s3:bucket", 0).unwrap();
+        row.unwrap().maintenance.unwrap().verified_ms()
+    };
+    let running = cluster.start_backup("db/0");
+    let verified = maintain(&mut cluster, json!({"is_checked": true}), "REASON_EXITED");
+    assert!(verified.unwrap() < running.submitted_at_ms);
+    assert_eq!(maintain(&mut cluster, json!({"damage": {"finding": "a pack is gone"}}), "REASON_STOPPED"), None);
+    assert!(cluster.problems().iter().any(|text| text.contains("is damaged: a pack is gone")));
+}
+
+#[test]
 fn a_failed_maintenance_is_a_problem_of_its_own_and_is_repeated() {
     let mut cluster = Cluster::new(NEWEST);
     cluster.deploy("db", 1, "s3:bucket");

@@ -11,7 +11,7 @@ use cairn_model::io::{BoxError, RngStream};
 use cairn_model::limits::DATA_SHARES;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{BackupVerb, MaintainRepository, MaintenanceMode, RunBackup, Task, TaskPhase};
-use cairn_model::rules::backup::job_of;
+use cairn_model::rules::backup::{job_of, work};
 use cairn_sdk::client::{Client, ClientError};
 
 use super::{BANK, await_end, finish, policy, request, stop_tasks};
@@ -140,6 +140,9 @@ impl Audit<'_> {
             }
         }
 
+        if rng.chance(500) {
+            self.interrupt_maintenance(rng).await?;
+        }
         self.verify(rng).await?;
         let problems = self.compare().await?;
         if problems.is_empty() && !repositories.restores(self.address, &self.newest()) {
@@ -147,6 +150,23 @@ impl Audit<'_> {
         }
         repositories.storage(|storage| storage.place(self.address).repair());
         self.follow_remedies(mishap).await
+    }
+
+    /// Stops a maintenance at any point. What it has verified by then must restore.
+    async fn interrupt_maintenance(&self, rng: &mut RngStream) -> Result<(), BoxError> {
+        let mode = *rng.pick(&[MaintenanceMode::ReadAll, MaintenanceMode::Repair, MaintenanceMode::DeleteDamaged]);
+        let id = self.client.maintain_repository(self.request(mode)).await?;
+        self.client.pause(Duration::from_millis(rng.range(0, 5_000))).await;
+        self.client.stop_task(id).await?;
+        let began = await_end(self.client, id).await?.submitted_at_ms;
+        let list = await_end(self.client, self.client.run_backup(request(self.owner, BackupVerb::List)).await?).await?;
+        let state = work(&list).and_then(|work| work.maintenance.clone()).unwrap_or_default();
+        let broken = self.ledger.repositories().broken(self.address);
+        if state.verified_ms() >= Some(began) && !broken.is_empty() {
+            let text = format!("{} at {} do not, after a stopped {mode:?}", broken.len(), self.address);
+            self.ledger.violations.add("a verified backup restores", text);
+        }
+        Ok(())
     }
 
     /// One cycle: all at once, or a share at a time.

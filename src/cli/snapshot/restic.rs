@@ -19,7 +19,7 @@ use cairn_drivers::storage::repository::{self, TAG};
 use cairn_drivers::storage::restic::{self, Interrupt};
 use cairn_drivers::storage::user_files::{self, NewFile};
 use cairn_model::error::{Context, Fault};
-use cairn_node::backups::Archive;
+use cairn_node::backups::{Archive, MAINTAIN_COMMAND};
 use cairn_sdk::client::Client;
 use cairn_worker::repository::Session;
 
@@ -89,7 +89,8 @@ impl Archive for InRepository {
             program.publish = Box::new(move |report| board.with(|it| it.waits_for.clone_from(&report.waits_for)));
             let mut session = Session::new(&program);
             self.known.open(&mut session, false).await?;
-            session.with_shared_lock(|| std::future::ready(repository::store(&program, name))).await
+            let stored = session.with_shared_lock(|| std::future::ready(repository::store(&program, name))).await;
+            stored.map_err(|error| session.explain_damage(error, MAINTAIN_COMMAND))
         };
         restic::run(store).context(|| "write to backup_to".into())?;
         if missing > 0 {

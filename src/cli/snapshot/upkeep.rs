@@ -194,7 +194,7 @@ impl KnownRepository {
 
         let outcome = match &result {
             _ if interrupt.is_stopped() => Outcome::Interrupted,
-            Err(error) if report.damage.is_none() => Outcome::Failed(error.to_string()),
+            Err(error) if !report.is_checked || report.damage.is_none() => Outcome::Failed(error.to_string()),
             Ok(()) | Err(_) => Outcome::Finished,
         };
         let known = self.lock().clone();

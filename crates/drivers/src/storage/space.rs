@@ -11,6 +11,8 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use cairn_model::limits::CACHE_GRACE;
+
 use super::blobs::{FILES, check_space};
 use super::prepared::PreparedDir;
 
@@ -31,12 +33,20 @@ pub(crate) fn make_room(path: &Path, bytes: u64) -> io::Result<()> {
             outcome => return outcome,
         }
         let is_of_volumes = |dir: &&Path| dir.ends_with("volumes") && dir.with_file_name(FILES).is_dir();
-        let Some(data_dir) = path.ancestors().find(is_of_volumes).and_then(Path::parent) else { break };
+        let Some(data_dir) = path.ancestors().find(is_of_volumes).and_then(Path::parent) else {
+            return check_space(path, bytes);
+        };
         if !shares_disk(data_dir) || !ask(data_dir, bytes) {
-            break;
+            return check_space(path, bytes);
         }
     }
-    check_space(path, bytes)
+    check_space(path, bytes).map_err(|error| {
+        let minutes = CACHE_GRACE.as_secs() / 60;
+        io::Error::new(
+            error.kind(),
+            format!("{error}, and images give way only {minutes} minutes after their last use"),
+        )
+    })
 }
 
 /// Returns whether the node has answered.

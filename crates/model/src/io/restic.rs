@@ -22,12 +22,18 @@ pub enum Error {
     /// Another client's lock conflicts with the command's. The text names that client.
     #[error("the repository is locked by {0}")]
     Locked(String),
-    /// The storage has refused the command's own lock, as it does for read-only credentials.
+    /// The storage has refused the command's own lock, as it does for read-only credentials. Or another lock cannot be read.
     #[error("{0}")]
     LockRefused(String),
     /// Data was read and is wrong, or the index does not have it. A refused read is never this.
     #[error("{0}")]
     Damaged(String),
+    /// A file of the index was read and is wrong. That says nothing about any one backup.
+    #[error("{0}")]
+    DamagedIndex(String),
+    /// The storage keeps refusing to delete a file.
+    #[error("{0}")]
+    DeletionRefused(String),
     /// Any other failure. It says nothing about what the repository has.
     #[error("{0}")]
     Failed(String),

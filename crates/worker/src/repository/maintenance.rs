@@ -98,13 +98,29 @@ impl<R: Restic + Process> Session<'_, R> {
     }
 
     /// A check takes no lock, so a file that another client has just pruned looks missing. Wrong bytes need no second look.
-    async fn confirmed(&self, reading: Reading) -> Result<Option<Findings>> {
-        match self.restic.check(reading).await? {
-            Some(findings) if findings.is_index_wrong && findings.damaged_packs.is_empty() => {
-                self.restic.check(reading).await
-            }
-            findings => Ok(findings),
+    async fn confirmed(&mut self, reading: Reading) -> Result<Option<Findings>> {
+        let mut findings = self.restic.check(reading).await?;
+        if findings.as_ref().is_some_and(|it| it.is_index_wrong && it.damaged_packs.is_empty()) {
+            findings = self.restic.check(reading).await?;
         }
+        // The maintenance may be stopped before it has chosen a remedy.
+        if let Some(findings) = &findings {
+            self.note_damage(&findings.text);
+        }
+        Ok(findings)
+    }
+
+    fn note_damage(&mut self, finding: &str) -> RepositoryDamage {
+        let damage = RepositoryDamage { finding: quoted(finding), remedy: Remedy::Repair.into(), ..Default::default() };
+        self.update(|report| report.damage = Some(damage.clone()));
+        damage
+    }
+
+    /// Reports the damage that a backup or a restore has failed of, and adds the remedy. Other errors stay as they are.
+    pub fn explain_damage(&mut self, error: Error, command: &str) -> Error {
+        let (Error::Damaged(finding) | Error::DamagedIndex(finding)) = &error else { return error };
+        sometimes!("a restore met damage");
+        Error::Failed(format!("the repository {}", describe_damage(&self.note_damage(finding), command)))
     }
 
     /// Takes missing and damaged data out of the index, so that the next backup stores it again. Returns what is left.
@@ -205,8 +221,10 @@ impl<R: Restic + Process> Session<'_, R> {
             return Ok(());
         }
         for some in ids.chunks(IDS_AT_ONCE_MAX) {
-            if let Err(error) = self.with_exclusive_lock(|| restic.forget(some)).await {
-                return failed(format!("cannot delete old backups: {error}. {HINT}"));
+            match self.with_exclusive_lock(|| restic.forget(some)).await {
+                Ok(()) => {}
+                Err(Error::DeletionRefused(why)) => return failed(format!("cannot delete old backups: {why}. {HINT}")),
+                Err(error) => return failed(format!("cannot delete old backups: {error}")),
             }
         }
         if let Some(id) = restic.snapshot_ids().await?.iter().find(|id| ids.contains(id)) {

@@ -1,7 +1,7 @@
 //! The tasks that store, list and restore the backups of a volume, and that maintain their repository.
 //!
-//! A snapshot's host is the instance or the VM, and its tags are `cairn-volume`, `volume=NAME`, `cause=CAUSE` and `bytes=SIZE`.
-//! That is a stored format.
+//! A snapshot's host is the instance or the VM, and its tags are `cairn-volume`, `volume=NAME`, `cause=CAUSE`, `bytes=SIZE` and,
+//! from 0.6 on, `captured=MILLISECONDS`. That is a stored format.
 
 #![allow(async_fn_in_trait)] // as in `cairn_model::io::restic`
 
@@ -128,6 +128,11 @@ impl<R: Restic + Process> Task<'_, R> {
         format!("cairn volume maintain {}", self.work.source)
     }
 
+    fn explain_damage(&mut self, error: Error) -> Error {
+        let command = self.maintain_command();
+        self.session.explain_damage(error, &command)
+    }
+
     fn warn_of_damage(&self) {
         if let Some(damage) = self.work.maintenance.as_ref().and_then(|state| state.damage.as_ref()) {
             self.say(format!("warning: the repository {}", describe_damage(damage, &self.maintain_command())));
@@ -144,14 +149,13 @@ impl<R: Restic + Process> Task<'_, R> {
         let bytes = files.capture().await?;
         self.session.update(|report| report.is_captured = true);
 
+        // restic's own time is that of the upload, which may wait for a lock for hours.
+        let at_ms = self.session.restic.now().0;
         let (volume, cause) = (self.work.source_volume.clone(), self.work.cause());
-        let tags = [series(&volume, cause), vec![format!("bytes={bytes}")]].concat();
-        let restic = self.session.restic;
-        let upload = || async {
-            let at_ms = restic.now().0;
-            files.upload(&tags).await.map(|id| StoredBackup { id, at_ms, ..StoredBackup::default() })
-        };
-        let stored = self.session.with_shared_lock(upload).await?;
+        let tags = [series(&volume, cause), vec![format!("bytes={bytes}"), format!("captured={at_ms}")]].concat();
+        let uploaded = self.session.with_shared_lock(|| files.upload(&tags)).await;
+        let id = uploaded.map_err(|error| self.explain_damage(error))?;
+        let stored = StoredBackup { id, at_ms, ..StoredBackup::default() };
         files.print(&Listed { id: stored.id.clone(), at_ms: stored.at_ms, volume, cause: cause_name(cause), bytes })?;
         self.session.update(|report| report.stored = Some(stored));
         Ok(self.expire_in_format_9().await)
@@ -216,6 +220,9 @@ impl<R: Restic + Process> Task<'_, R> {
         self.warn_of_damage();
         let Listing { mut snapshots, unreadable } = self.session.list().await?;
         snapshots.retain(|snapshot| snapshot.has_tag(TAG));
+        for snapshot in &mut snapshots {
+            snapshot.at_ms = snapshot.tag("captured").parse().unwrap_or(snapshot.at_ms);
+        }
         let (own, others): (Vec<_>, Vec<_>) = snapshots.into_iter().partition(|it| it.host == self.work.source);
         if own.is_empty() && !others.is_empty() {
             let names = BTreeSet::from_iter(others.iter().map(|snapshot| &*snapshot.host));
@@ -235,7 +242,8 @@ impl<R: Restic + Process> Task<'_, R> {
         let snapshot = self.choose().await?;
         let listed = Listed::of(&snapshot);
         self.say(format!("downloading backup {}, with {}", listed.id, mebibytes(listed.bytes)));
-        self.session.read_locked(|locks| files.download(&snapshot, locks)).await?;
+        let downloaded = self.session.read_locked(|locks| files.download(&snapshot, locks)).await;
+        downloaded.map_err(|error| self.explain_damage(error))?;
         files.print(&listed)
     }
 

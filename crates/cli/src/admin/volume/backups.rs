@@ -68,6 +68,9 @@ pub(super) async fn maintain(
     let id = client.maintain_repository(MaintainRepository { owner: owner.into(), mode: depth.mode().into() }).await?;
     tell!("this is task {id}; it goes on after Ctrl-C, until: cairn task stop {id}");
     let task = follow(client, id, &mut Collector::default()).await?;
+    if task.stop_wanted {
+        return Err(Failure::Refused(format!("{} was stopped, by a user or by a restore", task::name(&task))));
+    }
     check_success(client, &task).await?;
     let report = task.backup_report.unwrap_or_default();
     let (shares, is_damaged) = (report.read_shares.len(), report.damage.is_some());

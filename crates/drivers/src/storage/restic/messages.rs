@@ -40,12 +40,14 @@ const WRONG_DATA: [&str; 4] =
     ["ciphertext verification failed", "invalid data returned", "wrong data returned", "returned invalid hash"];
 /// The index does not have data that a snapshot needs.
 const NOT_INDEXED: [&str; 2] = ["not found in repository", "not found in index"];
+/// How restic 0.14 begins the errors that it ends with.
+const FATAL: [&str; 4] = ["Fatal: ", "cannot dump file", "loading tree for snapshot", "unable to create lock"];
 /// Advice and progress, which would mislead: Cairn has its own remedies.
 const NOISE: [&str; 14] = [
     "Is there a repository at",
     "lock was created at",
     "storage ID ",
-    "the `unlock` command",
+    "the `unlock",
     "signal interrupt received",
     "unable to create temporary directory for cache",
     "The repository contains damaged pack files",
@@ -89,6 +91,12 @@ fn has_any(line: &str, phrases: &[&str]) -> bool {
     phrases.iter().any(|phrase| line.contains(phrase))
 }
 
+/// restic prints the functions and the source lines that have led to an unexpected error.
+fn is_stack_frame(line: &str) -> bool {
+    let is_function = ["github.com/", "golang.org/", "main.", "runtime."].iter().any(|start| line.starts_with(start));
+    !line.contains(' ') && (is_function || line.contains(".go:") || line.contains(".s:"))
+}
+
 /// The hexadecimal id that follows `start` in a line.
 fn id_after(line: &str, start: &str) -> Option<String> {
     let rest = line.split_once(start)?.1;
@@ -109,7 +117,7 @@ impl Messages {
         let line = json["message"].as_str().or(json["error"]["message"].as_str()).unwrap_or(line);
         let line = line.lines().next().unwrap_or_default().trim().trim_start_matches("\x1b[2K");
         let skips = std::mem::replace(&mut self.skips_next, line.starts_with("Is there a repository at"));
-        if skips || line.is_empty() || NOISE.iter().any(|noise| line.starts_with(noise)) {
+        if skips || line.is_empty() || is_stack_frame(line) || NOISE.iter().any(|noise| line.starts_with(noise)) {
             return None;
         }
         let text = cut(line.trim_start_matches("Fatal: "), REPOSITORY_TEXT_BYTES_MAX).replace(char::is_control, " ");
@@ -124,10 +132,7 @@ impl Messages {
         if self.given_up.is_some() {
             return None;
         }
-        if line.starts_with("Fatal: ")
-            || line.starts_with("cannot dump file")
-            || line.starts_with("unable to create lock")
-        {
+        if FATAL.iter().any(|start| line.starts_with(start)) || line.starts_with("invalid lock file") {
             self.fatal = Some(text);
             return None;
         }
@@ -158,7 +163,7 @@ impl Messages {
                 self.given_up.get_or_insert_with(|| text.to_owned());
             }
         }
-        if line.contains("unable to create lock in backend") && self.given_up.is_none() {
+        if has_any(line, &["unable to create lock in backend", "invalid lock file"]) && self.given_up.is_none() {
             self.is_lock_refused = true;
         }
         if let Some((request, _)) = line.split_once(" returned error, retrying")
@@ -211,7 +216,7 @@ impl Messages {
 
     /// Whether restic has named a cause of its own failure.
     pub(super) fn has_failed(&self) -> bool {
-        self.fatal.is_some() || self.holder.is_some() || self.has_given_up()
+        self.fatal.is_some() || self.holder.is_some() || self.damage.is_some() || self.has_given_up()
     }
 
     /// The damage that a check has shown.
@@ -231,6 +236,11 @@ impl Messages {
             (Some(line), ..) => without_retry(line),
             // These only count what the lines before them have said.
             (_, Some(fatal), Some(first)) if fatal.ends_with(" errors") => first.clone(),
+            (_, Some(fatal), Some(first)) if fatal == "unable to create lock in backend" => format!("{fatal}: {first}"),
+            // Its holder may be alive, so Cairn does not remove it.
+            (_, Some(fatal), _) if fatal.contains("invalid lock file") => {
+                format!("{fatal}; once no client is at work, remove it with: restic unlock --remove-all")
+            }
             (_, Some(line), _) | (_, _, Some(line)) => line.clone(),
             (None, None, None) => status.to_string(),
         };
@@ -238,14 +248,18 @@ impl Messages {
             text = format!("{text}; {helper}");
         }
         let text = format!("restic: {text}");
-        let is_damage = |line: &String| has_any(line, &WRONG_DATA) || has_any(line, &NOT_INDEXED);
+        // A command that fails of a damaged index has it as its last words, with or without `Fatal`.
+        let last = self.fatal.as_ref().or(self.last.as_ref()).map_or("", String::as_str);
+        let is_of_backup = last.contains("cannot dump file") || last.starts_with("loading tree for snapshot");
         if self.is_absent {
             Error::Absent(text)
         } else if self.is_lock_refused {
             Error::LockRefused(text)
-        } else if self.fatal.iter().any(|fatal| fatal.contains("cannot dump file") && is_damage(fatal))
-            || self.fatal.iter().any(|fatal| fatal.starts_with("loading tree for snapshot") && is_damage(fatal))
-        {
+        } else if self.given_up.as_ref().is_some_and(|line| has_any(line, DELETING)) {
+            Error::DeletionRefused(text)
+        } else if last.contains("<index/") && has_any(last, &WRONG_DATA) {
+            Error::DamagedIndex(text)
+        } else if is_of_backup && (has_any(last, &WRONG_DATA) || has_any(last, &NOT_INDEXED)) {
             Error::Damaged(text)
         } else {
             Error::Failed(text)
@@ -329,8 +343,18 @@ mod tests {
         assert!(!read(&line.repeat(3)).has_given_up());
         assert_eq!(
             error(&line.repeat(4)),
-            Error::Failed("restic: Remove(<snapshot/025c2a9221>): Access Denied.".into())
+            Error::DeletionRefused("restic: Remove(<snapshot/025c2a9221>): Access Denied.".into())
         );
+    }
+
+    #[test]
+    fn a_lock_that_cannot_be_taken_is_refused_with_its_cause() {
+        let full = "write /a/locks/1: no space left on device\nWrite\nmain.runBackup\n\t/src/cmd_backup.go:601\n\
+                    unable to create lock in backend\nruntime.goexit";
+        let text = "restic: unable to create lock in backend: write /a/locks/1: no space left on device";
+        assert_eq!(error(full), Error::LockRefused(text.into()));
+        let invalid = error("invalid lock file: LoadRaw(<lock/2d711642b7>): invalid data returned");
+        assert!(matches!(invalid, Error::LockRefused(text) if text.ends_with("--remove-all")));
     }
 
     #[test]

@@ -164,10 +164,10 @@ pub fn place(address: &str) -> String {
     if let Some(range) = password_range(address) {
         place.replace_range(range, MASK);
     }
-    place.trim_end_matches('/').to_owned()
+    place.trim_start_matches("local:").trim_end_matches('/').to_owned()
 }
 
-/// `Repository.key`, which is a stored format. For an address without a password, it is the hash that format 9 has recorded.
+/// `Repository.key`, which is a stored format. For an address without a password or `local:`, it is the hash that format 9 has recorded.
 pub fn key(job: &str, address: &str) -> u64 {
     repository_hash(job, &place(address))
 }
@@ -208,6 +208,7 @@ mod tests {
         let same =
             ["rest:http://ann:old@host/db", "rest:http://ann:new@host/db/", "rest:http://ann:{secret:a}@host/db"];
         assert_eq!(same.map(|address| key("db", address)), [key("web", same[0]); 3]);
+        assert_eq!(key("db", "local:/nas/db"), key("db", "/nas/db/"));
         assert_ne!(key("db", same[0]), key("shop:db", same[0]));
         assert_ne!(key("db", same[0]), key("db", "rest:http://ann:old@host/web"));
         assert_eq!(key("db", "s3:host/bucket/"), repository_hash("db", "s3:host/bucket"));

@@ -69,6 +69,8 @@ impl Maintenance {
             let unread = shares.iter().copied().filter(|share| !report.read_shares.contains(share)).collect();
             self.checked_ms = began.0;
             self.damage = report.damage.clone().map(|damage| RepositoryDamage { shares: unread, ..damage });
+        } else if let Some(damage) = &report.damage {
+            self.note_damage(damage);
         }
         self.due_ms = now.0.saturating_add(millis(MAINTENANCE_RETRY));
         match outcome {
@@ -79,6 +81,12 @@ impl Maintenance {
             Outcome::Interrupted => {}
             Outcome::Failed(why) => self.failure = why,
         }
+    }
+
+    /// Records damage that a restore, a backup or an unfinished check has met. It may be in any share.
+    #[doc(hidden)]
+    pub fn note_damage(&mut self, damage: &RepositoryDamage) {
+        self.damage.get_or_insert_with(|| RepositoryDamage { shares: (0..DATA_SHARES).collect(), ..damage.clone() });
     }
 
     /// The time since which all data has been read and found whole. It covers the backups that were stored before it.

@@ -229,6 +229,9 @@ pub(crate) fn report(
 /// Handles the end of a lone task, which may run restic.
 pub(crate) fn on_task_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     let Some(work) = backup::work(task) else { return Ok(()) };
+    if work.verb() != BackupVerb::Maintain {
+        maintenance::note_damage(apply, task, work)?;
+    }
     match work.verb() {
         BackupVerb::Store => record_result(apply, task, work),
         BackupVerb::Maintain => maintenance::on_ended(apply, task, work),

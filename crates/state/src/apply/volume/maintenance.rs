@@ -8,8 +8,8 @@ use cairn_model::ids::TaskId;
 use cairn_model::limits::MAINTAINED_VOLUMES_MAX;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{
-    BackupPolicy, BackupVerb, BackupWork, MaintainRepository, MaintainedVolume, MaintenanceMode, Repository,
-    RunBackupReply, ScheduleMaintenance, Scheduling, Task, TaskOptions, TaskPhase, TaskSpec, Volume,
+    BackupPolicy, BackupReport, BackupVerb, BackupWork, MaintainRepository, MaintainedVolume, MaintenanceMode,
+    Repository, RunBackupReply, ScheduleMaintenance, Scheduling, Task, TaskOptions, TaskPhase, TaskSpec, Volume,
 };
 use cairn_model::rules::repository::maintenance::Outcome;
 use cairn_model::rules::repository::{address, check_request};
@@ -20,7 +20,7 @@ use super::backups::{failure, timeout_ms};
 use super::repositories::{of_namespace, store_maintenance};
 use super::write;
 use crate::apply::{Apply, event, task};
-use crate::rows::volume::backups::{status, task_name};
+use crate::rows::volume::backups::{is_running, live_task, status, task_name};
 use crate::rows::volume::repositories::{self, is_same, live_maintenance, live_restores, maintainer, maintenance};
 use crate::rows::volume::{all, find, of_owner};
 use crate::rows::{self, calendar, job};
@@ -91,6 +91,7 @@ fn start<'a>(
     };
 
     let mut state = maintenance(&row);
+    let volumes = volumes_in(apply, &row)?;
     let work = BackupWork {
         verb: BackupVerb::Maintain.into(),
         repository: policy.repository.clone(),
@@ -98,7 +99,8 @@ fn start<'a>(
         expected: Some(repositories::expected(&apply.rows, &volume.job, &policy.repository, worker)?),
         mode: mode.into(),
         shares: state.shares(mode, calendar::now(&apply.head).unwrap_or_default()),
-        volumes: volumes_in(apply, &row)?,
+        until_ms: before_running_backups(apply, &volumes)?,
+        volumes,
         ..BackupWork::default()
     };
     let job = job::find(&apply.rows, &volume.job)?.unwrap_or_default();
@@ -137,6 +139,28 @@ fn volumes_in(apply: &Apply<'_>, row: &Repository) -> Result<Vec<MaintainedVolum
     Ok(volumes)
 }
 
+/// A check does not read what a running backup has yet to store, so it counts from before that backup. 0 if none runs.
+fn before_running_backups(apply: &Apply<'_>, volumes: &[MaintainedVolume]) -> Result<u64, Fault> {
+    let mut times = Vec::new();
+    for MaintainedVolume { volume, .. } in volumes {
+        if let Some(volume) = find(&apply.rows, volume)?.filter(is_running) {
+            times.extend(live_task(&apply.rows, &volume)?.map(|task| task.submitted_at_ms.saturating_sub(1)));
+        }
+    }
+    Ok(times.into_iter().min().unwrap_or(0))
+}
+
+/// Records the damage that a backup or a restore has met in the known repository.
+pub(super) fn note_damage(apply: &mut Apply<'_>, task: &Task, work: &BackupWork) -> Result<(), Fault> {
+    let Some(BackupReport { repository_id, damage: Some(damage), .. }) = &task.backup_report else { return Ok(()) };
+    let owner = &work.source;
+    let rows = of_namespace(apply, namespace::of(owner))?;
+    let Some(row) = rows.iter().find(|row| !row.id.is_empty() && row.id == *repository_id) else { return Ok(()) };
+    let mut state = maintenance(row);
+    state.note_damage(damage);
+    store_maintenance(apply, row, &state)
+}
+
 /// Keeps maintenance away from a repository until a restore has ended.
 pub(super) fn on_restore_started(apply: &mut Apply<'_>, row: &Repository, restore: TaskId) -> Result<(), Fault> {
     let mut state = maintenance(row);
@@ -157,7 +181,7 @@ pub(super) fn on_ended(apply: &mut Apply<'_>, task: &Task, work: &BackupWork) ->
     let reason = task.attempts.last().and_then(|attempt| attempt.exit.as_ref()).map(|exit| exit.reason());
     let outcome = match reason {
         // The task fails for its user, but the maintenance has done its work.
-        _ if task.phase() == TaskPhase::Succeeded || report.damage.is_some() => Outcome::Finished,
+        _ if task.phase() == TaskPhase::Succeeded || report.is_checked && report.damage.is_some() => Outcome::Finished,
         Some(Reason::Exited | Reason::TimedOut | Reason::NotStarted) => Outcome::Failed(failure(task)),
         Some(_) | None => Outcome::Interrupted,
     };
@@ -173,7 +197,8 @@ pub(super) fn on_ended(apply: &mut Apply<'_>, task: &Task, work: &BackupWork) ->
     }
     let mut state = maintenance(row);
     let now = calendar::now(&apply.head).unwrap_or_default();
-    state.record(&work.shares, &report, outcome, [WallTime(task.submitted_at_ms), now]);
+    let began = if work.until_ms > 0 { work.until_ms } else { task.submitted_at_ms };
+    state.record(&work.shares, &report, outcome, [WallTime(began), now]);
     store_maintenance(apply, row, &state)?;
     if report.is_checked {
         note_missing(apply, work, &report.missing)?;
