@@ -16,6 +16,7 @@ use cairn_sdk::client::{Client, ClientError};
 
 use super::{BANK, await_end, finish, policy, request, stop_tasks};
 use crate::host::storage::{Mishap, SPEED, hex};
+use crate::host::timer::sleep;
 use crate::oracle::attempts::Ledger;
 use crate::oracle::repositories::KEPT;
 
@@ -126,7 +127,7 @@ impl Audit<'_> {
                 let own = repositories.storage(|storage| storage.lock_as_operator(self.address));
                 let lasts = Duration::from_millis(rng.range(0, (LOCK_EXPIRY * 3 / SPEED).as_millis() as u64));
                 madsim::task::spawn(async move {
-                    madsim::time::sleep(lasts).await;
+                    sleep(lasts).await;
                     drop(own);
                 });
                 if !self.back_up().await? {
