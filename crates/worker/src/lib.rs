@@ -21,6 +21,7 @@
 extern crate cairn_model;
 
 pub mod blobs;
+pub mod cache;
 pub mod capture;
 pub mod downloads;
 mod executor;

@@ -7,7 +7,6 @@ pub(crate) mod blobs;
 pub mod bundle;
 pub mod data_dir;
 pub mod encrypted;
-mod eviction;
 pub mod image;
 mod listings;
 pub mod microvm;

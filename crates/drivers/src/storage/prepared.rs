@@ -19,9 +19,9 @@ use std::time::{Duration, Instant, SystemTime};
 use cairn_model::io::{Blobs as _, NeededBlobs, Readiness};
 use cairn_model::proto::v1;
 use cairn_model::transfer::hex;
+use cairn_worker::cache::{self, Entry};
 
 use super::blobs::{BlobDir, lacking_bytes, verify};
-use super::eviction::{Cached, victims};
 use crate::storage::removal::remove_all;
 
 const CONTENT: &str = "content";
@@ -159,30 +159,26 @@ impl PreparedDir {
     }
 
     pub(super) fn protect(&self, needed: NeededBlobs) {
-        *self.needed.lock().expect("listing blobs does not panic") = Some(needed);
+        *self.needed() = Some(needed);
     }
 
-    /// Takes the blobs that this server must keep out of the candidates for eviction.
-    fn spare_needed(&self, candidates: &mut Vec<Cached>) {
-        let Some(list) = &*self.needed.lock().expect("listing blobs does not panic") else { return };
-        let needed = list();
-        candidates.retain(|entry| match entry.path.strip_prefix(&self.files) {
-            Ok(hash) => needed.as_ref().is_some_and(|needed| !needed.contains(&*hash.to_string_lossy())),
-            Err(_) => true,
-        });
+    fn needed(&self) -> MutexGuard<'_, Option<NeededBlobs>> {
+        self.needed.lock().expect("listing blobs does not panic")
     }
 
     /// The entries that no attempt uses, and all blobs. The caller holds the lock of the jobs.
-    fn candidates(&self) -> Vec<Cached> {
+    fn candidates(&self) -> Vec<Entry<PathBuf>> {
+        let idle = |found: &fs::Metadata| Some(found.modified().ok()?.elapsed().unwrap_or_default());
         let unused = |path: PathBuf| {
             let entry =
                 File::open(&path).ok().filter(|entry| path.extension().is_none() && entry.try_lock().is_ok())?;
             let bytes = fs::read_to_string(path.join(BYTES)).ok()?.parse().ok()?;
-            Some(Cached { used: entry.metadata().ok()?.modified().ok()?, bytes, path })
+            Some(Entry { idle: idle(&entry.metadata().ok()?)?, bytes, blob: None, key: path })
         };
         let blob = |path: PathBuf| {
             let found = path.metadata().ok()?;
-            Some(Cached { used: found.modified().ok()?, bytes: found.len(), path })
+            let hash = path.file_name()?.display().to_string();
+            Some(Entry { idle: idle(&found)?, bytes: found.len(), blob: Some(hash), key: path })
         };
         let paths = |dir| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         paths(&self.dir).filter_map(unused).chain(paths(&self.files).filter_map(blob)).collect()
@@ -191,27 +187,18 @@ impl PreparedDir {
     /// Makes room for `bytes` bytes, at the cost of entries and blobs.
     pub(super) fn evict(&self, bytes: u64) -> io::Result<()> {
         let jobs = self.lock();
-        let mut entries = self.candidates();
         let lacking = lacking_bytes(if self.files.exists() { &self.files } else { &self.dir }, bytes)?;
-        // Listing the needed blobs reads all jobs, so it is left out while nothing has to go.
-        let is_short = lacking > 0 || !victims(entries.clone(), 0).is_empty();
-        if !is_short {
-            return Ok(());
-        }
-        self.spare_needed(&mut entries);
-        self.remove(jobs, victims(entries, lacking))
+        let victims = cache::victims(self.candidates(), self.needed().as_ref(), lacking);
+        self.remove(jobs, victims)
     }
 
     /// Evicts all that may be evicted.
     pub(super) fn evict_all(&self) -> io::Result<v1::FreeCachesReply> {
         let jobs = self.lock();
-        let mut entries = self.candidates();
-        self.spare_needed(&mut entries);
-        let (idle, recent): (Vec<_>, Vec<_>) = entries.into_iter().partition(Cached::is_idle);
-        let [freed_bytes, recent_bytes] = [&idle, &recent].map(|all| all.iter().map(|entry| entry.bytes).sum());
-        self.remove(jobs, idle.into_iter().map(|entry| entry.path).collect())?;
+        let (victims, reply) = cache::all_victims(self.candidates(), self.needed().as_ref());
+        self.remove(jobs, victims)?;
         self.evictable.store(0, Ordering::Relaxed);
-        Ok(v1::FreeCachesReply { freed_bytes, recent_bytes })
+        Ok(reply)
     }
 
     /// Takes entries and blobs away under the lock of the jobs, and deletes the entries' files after it.
@@ -231,13 +218,9 @@ impl PreparedDir {
     /// Nothing counts unless the caches share their disk with the volumes.
     pub(super) fn measure_evictable(&self, shares_disk: bool) {
         let jobs = self.lock();
-        let mut entries = if shares_disk { self.candidates() } else { Vec::new() };
+        let entries = if shares_disk { self.candidates() } else { Vec::new() };
         drop(jobs);
-        entries.retain(Cached::is_idle);
-        if !entries.is_empty() {
-            self.spare_needed(&mut entries);
-        }
-        self.evictable.store(entries.iter().map(|entry| entry.bytes).sum(), Ordering::Relaxed);
+        self.evictable.store(cache::evictable_bytes(entries, self.needed().as_ref()), Ordering::Relaxed);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Makes room for the data of volumes, at the cost of unused images and artifacts.
+//! Carries a volume's request for room to the node. [`cairn_worker::cache`] decides which images and artifacts give way.
 //!
 //! Captures and restores run outside the node, and only the node knows which blobs a server must keep. So the process that
 //! needs space creates the link `space-wanted` in the data directory, whose target is the number of bytes. The node evicts,
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use cairn_model::limits::CACHE_GRACE;
+use cairn_worker::cache::{self, VolumeDisk};
 
 use super::blobs::{FILES, check_space};
 use super::prepared::PreparedDir;
@@ -20,33 +20,26 @@ const WANTED: &str = "space-wanted";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the node may take. It may also be stopped, or of a version that knows no such request.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// A request that arrives while another is being served is lost with that one.
-const REQUESTS_MAX: usize = 2;
 /// How often the node measures what it could evict. Its worker offers that as room for moves.
 const MEASURE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Checks that the disk has room for `bytes` more, after the caches have given way. `path` is below the directory of volumes.
 pub(crate) fn make_room(path: &Path, bytes: u64) -> io::Result<()> {
-    for _ in 0..REQUESTS_MAX {
-        match check_space(path, bytes) {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
-            outcome => return outcome,
-        }
-        let is_of_volumes = |dir: &&Path| dir.ends_with("volumes") && dir.with_file_name(FILES).is_dir();
-        let Some(data_dir) = path.ancestors().find(is_of_volumes).and_then(Path::parent) else {
-            return check_space(path, bytes);
-        };
-        if !shares_disk(data_dir) || !ask(data_dir, bytes) {
-            return check_space(path, bytes);
-        }
+    cache::make_room(&DiskOf(path), bytes)
+}
+
+struct DiskOf<'a>(&'a Path);
+
+impl VolumeDisk for DiskOf<'_> {
+    fn check_space(&self, bytes: u64) -> io::Result<()> {
+        check_space(self.0, bytes)
     }
-    check_space(path, bytes).map_err(|error| {
-        let minutes = CACHE_GRACE.as_secs() / 60;
-        io::Error::new(
-            error.kind(),
-            format!("{error}, and images give way only {minutes} minutes after their last use"),
-        )
-    })
+
+    fn request_eviction(&self, bytes: u64) -> bool {
+        let is_of_volumes = |dir: &&Path| dir.ends_with("volumes") && dir.with_file_name(FILES).is_dir();
+        let data_dir = self.0.ancestors().find(is_of_volumes).and_then(Path::parent);
+        data_dir.is_some_and(|data_dir| shares_disk(data_dir) && ask(data_dir, bytes))
+    }
 }
 
 /// Returns whether the node has answered.
