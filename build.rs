@@ -11,16 +11,19 @@ use protox::prost_reflect::MessageDescriptor;
 const PROTO: &str = "../../proto";
 
 /// Messages that a data directory or an exported VM holds as JSON. Their field names are stored formats.
-const STORED_AS_JSON: [&str; 20] = [
+const STORED_AS_JSON: [&str; 23] = [
     "BackupMachine",
     "BackupReport",
     "BackupRetention",
     "BackupWork",
+    "Catalog",
+    "ExpectedBackups",
     "ExpectedRepository",
     "Interface",
     "MaintainedVolume",
     "Maintenance",
     "Manifest",
+    "MissingBackups",
     "OrderResult",
     "Placement",
     "Progress",
@@ -35,7 +38,7 @@ const STORED_AS_JSON: [&str; 20] = [
 ];
 
 /// Messages and oneofs that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
-const HASHED: [&str; 30] = [
+const HASHED: [&str; 32] = [
     "Attempt",
     "AttemptProgress",
     "AttemptProgress.end",
@@ -49,6 +52,8 @@ const HASHED: [&str; 30] = [
     "Job",
     "JoinRequest",
     "LocateActorReply",
+    "Maintenance",
+    "MissingBackups",
     "NetworkService",
     "Operation",
     "Operation.Call",

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 
 use cairn_model::ids::{Address, NodeId};
-use cairn_model::io::{Channel, ChannelError};
+use cairn_model::io::{Channel, ChannelError, TaskHandle};
 use tokio::sync::oneshot;
 use tower::{ServiceExt, service_fn};
 
@@ -25,7 +25,7 @@ pub struct Member {
     /// Whether it has belonged to the cluster before, perhaps with another disk.
     pub(super) founded: AtomicBool,
     /// Its disk was corrupted.
-    pub(super) rotten: AtomicBool,
+    pub(crate) rotten: AtomicBool,
     /// Its disk was corrupted, and it is not yet known whether the node survives that.
     pub(super) doubtful: AtomicBool,
     /// Its disk was replaced. It must not join before its old id is removed.
@@ -42,6 +42,8 @@ pub struct Member {
     pub(super) has_booted: AtomicBool,
     /// The in-process channel to the node's latest incarnation.
     pub(super) inside: Mutex<Option<Channel>>,
+    /// The tasks of its scheduled backups.
+    pub(crate) backups: Mutex<Vec<TaskHandle>>,
 }
 
 impl Member {
@@ -63,6 +65,7 @@ impl Member {
             old: AtomicBool::new(old),
             has_booted: AtomicBool::new(false),
             inside,
+            backups: Mutex::default(),
         })
     }
 

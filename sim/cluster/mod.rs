@@ -27,6 +27,7 @@ use tokio::sync::{RwLock, oneshot};
 
 pub use self::member::Member;
 use crate::host::network::HostId;
+use crate::host::server_backups;
 use crate::host::timer::sleep;
 use crate::host::world::{Down, FailStop, Host, World};
 use crate::load::executors::Journal;
@@ -74,6 +75,8 @@ pub struct Cluster {
     condemned: Mutex<Vec<Condemned>>,
     /// A host runs on a cloned disk, or did recently.
     pub(crate) misleading: AtomicBool,
+    /// The servers that start from now on write scheduled backups.
+    pub(crate) backs_up: AtomicBool,
     full_disks: Mutex<Vec<Interval>>,
     /// The join token in the token file of each worker that has no cluster's token.
     join_tokens: Mutex<BTreeMap<Place, String>>,
@@ -127,6 +130,7 @@ impl Cluster {
             watch,
             condemned: Mutex::default(),
             misleading: AtomicBool::new(false),
+            backs_up: AtomicBool::new(false),
             full_disks: Mutex::default(),
             join_tokens: Mutex::default(),
             holding: Mutex::default(),
@@ -264,6 +268,10 @@ impl Cluster {
                     *member.id.lock().unwrap() = Some(node.identity().id);
                     *member.inside.lock().unwrap() = Some(node.channel());
                     member.founded.store(true, Ordering::Relaxed);
+                    if let Some(cluster) = cluster.upgrade().filter(|it| it.backs_up.load(Ordering::Relaxed)) {
+                        let tasks = server_backups::start(&node, &io, &member.host, &cluster.world.ledger);
+                        *member.backups.lock().unwrap() = tasks;
+                    }
                     let _revisions = compacts.then(|| {
                         let note = move |revision| {
                             watch.on_revision(revision);
@@ -285,6 +293,7 @@ impl Cluster {
                             Ok(())
                         });
                     }
+                    member.backups.lock().unwrap().clear();
                     node.stop().await;
                     // The channel would keep the node's files open.
                     drop(member.inside.lock().unwrap().take());

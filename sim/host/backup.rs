@@ -10,7 +10,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cairn_model::ids::Token;
-use cairn_model::io::restic::{Error, Result, Snapshot};
+use cairn_model::io::restic::{Error, Process as _, Result, Snapshot};
 use cairn_model::io::{LaunchRequest, Rng, RngStream, lookup};
 use cairn_model::limits::CAPTURE_PAUSE;
 use cairn_model::proto::v1::{BackupReport, Exit, Manifest};
@@ -24,8 +24,9 @@ use cairn_worker::supervisor::Termination;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
+use super::blobs::SimBlobs;
 use super::network::HostId;
-use super::restic::SimRestic;
+use super::restic::{Captured, SimRestic};
 use super::shim::{AttemptDir, SIGTERM};
 use super::volumes::{Image, Volume};
 use crate::oracle::attempts::Ledger;
@@ -59,6 +60,7 @@ type Attempts = BTreeMap<Token, AttemptDir>;
 struct SimFiles {
     restic: SimRestic,
     ledger: Arc<Ledger>,
+    cache: Arc<SimBlobs>,
     source: String,
     steps: Mutex<Steps>,
 }
@@ -66,7 +68,7 @@ struct SimFiles {
 #[derive(Default)]
 struct Steps {
     wants_capture: bool,
-    captured: Option<Result<Accounts>>,
+    captured: Option<Result<Captured>>,
     /// The backup that is being downloaded, unless a lock was in the way.
     downloading: Option<String>,
     has_met_lock: bool,
@@ -75,18 +77,20 @@ struct Steps {
 
 impl Files for SimFiles {
     async fn capture(&self) -> Result<u64> {
+        self.make_room()?;
         self.steps.lock().unwrap().wants_capture = true;
         poll_fn(|_| self.steps.lock().unwrap().captured.clone().map_or(Poll::Pending, Poll::Ready)).await.map(|_| 16)
     }
 
     async fn upload(&self, tags: &[String]) -> Result<String> {
-        let accounts = self.steps.lock().unwrap().captured.clone().expect("it was captured")?;
-        self.restic.backup(&self.source, tags, accounts).await
+        let captured = self.steps.lock().unwrap().captured.clone().expect("it was captured")?;
+        self.restic.backup(&self.source, tags, captured).await
     }
 
     async fn download(&self, snapshot: &Snapshot, locks: bool) -> Result<()> {
+        self.make_room()?;
         let held = match self.restic.lock_for_dump(locks).await {
-            Err(error @ Error::Locked(_)) => {
+            Err(error @ (Error::Locked(_) | Error::LockRefused(_))) => {
                 self.steps.lock().unwrap().has_met_lock = true;
                 return Err(error);
             }
@@ -102,12 +106,17 @@ impl Files for SimFiles {
         Ok(())
     }
 
-    fn print(&self, _: &Listed) -> Result<()> {
+    fn print(&self, backup: &Listed) -> Result<()> {
+        self.ledger.repositories().listed(&backup.id, backup.at_ms);
         Ok(())
     }
 }
 
 impl SimFiles {
+    fn make_room(&self) -> Result<()> {
+        self.cache.make_room(&self.ledger.violations).map_err(|error| Error::Failed(error.to_string()))
+    }
+
     fn end_download(&self) {
         if let Some(id) = self.steps.lock().unwrap().downloading.take() {
             self.ledger.repositories().note_download(&id, false);
@@ -123,7 +132,12 @@ impl Drop for SimFiles {
 }
 
 impl BackupChild {
-    pub(super) fn of(request: &LaunchRequest, host: HostId, ledger: &Arc<Ledger>, rng: &Rng) -> Option<Self> {
+    pub(super) fn of(
+        request: &LaunchRequest,
+        (host, cache): (HostId, &Arc<SimBlobs>),
+        ledger: &Arc<Ledger>,
+        rng: &Rng,
+    ) -> Option<Self> {
         if request.options.capture.is_none() && request.options.backup.is_none() {
             return None;
         }
@@ -132,7 +146,7 @@ impl BackupChild {
             let user = namespace::of(&work.source).into();
             let restic = SimRestic::new(ledger.clone(), location, host, user, rng.stream("restic"));
             let (ledger, source, steps) = (ledger.clone(), work.source.clone(), Mutex::default());
-            let files = Arc::new(SimFiles { restic, ledger, source, steps });
+            let files = Arc::new(SimFiles { restic, ledger, cache: cache.clone(), source, steps });
             (files.clone(), async move { volume::run(&files.restic, &*files, &work).await }.boxed())
         });
         Some(Self {
@@ -158,12 +172,14 @@ impl BackupChild {
             let has_succeeded = self.continue_capture(now, attempts, volumes)?;
             return Some(Termination { code: Some((!has_succeeded).into()), ..Termination::default() });
         };
+        files.restic.confirm(attempts[&self.request.launch.token].recorded_report);
         if files.steps.lock().unwrap().wants_capture
             && let Some(has_succeeded) = self.continue_capture(now, attempts, volumes)
         {
             let mut steps = files.steps.lock().unwrap();
             steps.wants_capture = false;
-            steps.captured = Some(if has_succeeded { Ok(self.copy) } else { Err(Error::Failed("no capture".into())) });
+            let captured = Captured { accounts: self.copy, at: files.restic.now() };
+            steps.captured = Some(if has_succeeded { Ok(captured) } else { Err(Error::Failed("no capture".into())) });
         }
         let code = self.procedure.as_mut()?.1.as_mut().now_or_never()?;
         if let Some(accounts) = files.steps.lock().unwrap().downloaded {

@@ -1,6 +1,9 @@
 //! The blobs of a simulated host, and the packages that it has prepared.
 //!
 //! A blob's first word says how its preparation goes: [`SLOW`], [`DAMAGED`], or anything else for a quick success.
+//!
+//! Now and then a volume finds the disk filled with the images of former jobs. The product's [`cache`] decides what goes, and
+//! this file checks that against the promise in docs/reference/limits.md.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,11 +11,16 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_model::io::{Blobs, NeededBlobs, Readiness};
-use cairn_model::proto::v1::{File, Guest, Package};
+use cairn_model::io::{Blobs, NeededBlobs, Readiness, RngStream};
+use cairn_model::proto::v1::{File, FreeCachesReply, Guest, Package};
 use cairn_model::time::Monotonic;
 use cairn_model::transfer::hex;
+use cairn_worker::cache::{self, Entry, VolumeDisk};
+use madsim::time::Instant;
 use ring::digest::{SHA256, digest};
+
+use super::storage::instant;
+use crate::oracle::Violations;
 
 pub(crate) const SLOW: &str = "slow";
 pub(crate) const DAMAGED: &str = "damaged";
@@ -20,9 +28,18 @@ pub(crate) const SLOW_PREPARATION: Duration = Duration::from_secs(20);
 const PREPARATION: Duration = Duration::from_millis(300);
 /// Blobs are read in pieces this short, so that faults hit downloads in the middle.
 const PIECE_BYTES: usize = 16;
+/// The size of every volume and of every former job's image.
+const UNIT_BYTES: u64 = 1 << 20;
+/// The manual promises an image so long after its last use.
+const GRACE: Duration = Duration::from_secs(5 * 60);
 
-#[derive(Default)]
-pub(crate) struct SimBlobs(Mutex<Inner>);
+const YIELDS: &str = "caches yield to data";
+const SPARES: &str = "an image that was just used is not evicted";
+
+pub(crate) struct SimBlobs {
+    inner: Mutex<Inner>,
+    rng: Mutex<RngStream>,
+}
 
 #[derive(Default)]
 struct Inner {
@@ -32,6 +49,59 @@ struct Inner {
     /// When the preparation of each blob ends.
     prepared: BTreeMap<String, Monotonic>,
     needed: Option<NeededBlobs>,
+    /// When each blob was last used.
+    used: BTreeMap<String, Instant>,
+    /// The images of former jobs, with the time since their last use.
+    former: BTreeMap<String, Duration>,
+    /// While the disk is short.
+    free_bytes: u64,
+}
+
+impl Inner {
+    fn touch(&mut self, hash: &str) {
+        if self.blobs.contains_key(hash) {
+            self.used.insert(hash.into(), instant());
+        }
+    }
+
+    fn entries(&self) -> Vec<Entry<String>> {
+        let entry = |hash: &String, bytes, idle| Entry { key: hash.clone(), blob: Some(hash.clone()), bytes, idle };
+        let blobs = self.blobs.iter().map(|(hash, blob)| entry(hash, blob.len() as u64, instant() - self.used[hash]));
+        // Those are unpacked, so they go even while a server cannot tell which blobs it needs.
+        let former = self.former.iter().map(|(name, idle)| Entry { blob: None, ..entry(name, UNIT_BYTES, *idle) });
+        blobs.chain(former).collect()
+    }
+
+    fn remove(&mut self, keys: &[String], violations: &Violations) {
+        for entry in self.entries().into_iter().filter(|entry| keys.contains(&entry.key)) {
+            if entry.idle < GRACE {
+                violations.add(SPARES, format!("{entry:?}"));
+            }
+            self.blobs.remove(&entry.key);
+            self.prepared.remove(&entry.key);
+            self.former.remove(&entry.key);
+            self.free_bytes += entry.bytes;
+        }
+    }
+}
+
+/// A disk with less free space than a volume needs.
+struct ShortDisk<'a> {
+    blobs: &'a SimBlobs,
+    violations: &'a Violations,
+}
+
+impl VolumeDisk for ShortDisk<'_> {
+    fn check_space(&self, bytes: u64) -> io::Result<()> {
+        if self.blobs.lock().free_bytes < bytes { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+
+    fn request_eviction(&self, bytes: u64) -> bool {
+        let inner = &mut *self.blobs.lock();
+        let victims = cache::victims(inner.entries(), inner.needed.as_ref(), bytes - inner.free_bytes);
+        inner.remove(&victims, self.violations);
+        true
+    }
 }
 
 pub(crate) fn hash_of(bytes: &[u8]) -> String {
@@ -39,8 +109,12 @@ pub(crate) fn hash_of(bytes: &[u8]) -> String {
 }
 
 impl SimBlobs {
+    pub(super) fn new(rng: RngStream) -> Self {
+        Self { inner: Mutex::default(), rng: Mutex::new(rng) }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap()
+        self.inner.lock().unwrap()
     }
 
     /// A node starts: what the one before has left unfinished is gone.
@@ -58,11 +132,44 @@ impl SimBlobs {
     pub(crate) fn evict(&self) {
         let inner = &mut *self.lock();
         inner.prepared.clear();
-        match inner.needed.as_ref().map(|list| list()) {
-            Some(Some(needed)) => inner.blobs.retain(|hash, _| needed.contains(hash)),
-            Some(None) => {}
-            None => inner.blobs.clear(),
+        let entries = inner.entries().into_iter().map(|entry| Entry { idle: GRACE, ..entry }).collect();
+        for hash in cache::all_victims(entries, inner.needed.as_ref()).0 {
+            inner.blobs.remove(&hash);
         }
+    }
+
+    /// What a capture, a move or a restore does before it writes.
+    pub(super) fn make_room(&self, violations: &Violations) -> io::Result<()> {
+        let rng = &mut *self.rng.lock().unwrap();
+        if !rng.chance(300) {
+            return Ok(());
+        }
+        // The idle images are enough for the volume, and some others are in their grace period.
+        let units = rng.range(1, 4);
+        let mut ages = Vec::from_iter((0..units).map(|_| GRACE * rng.range(1, 4) as u32));
+        ages.extend((0..rng.range(0, 3)).map(|_| Duration::from_secs(rng.range(0, GRACE.as_secs()))));
+        {
+            let inner = &mut *self.lock();
+            inner.former = ages.into_iter().map(|age| (format!("former {}", rng.bits()), age)).collect();
+            inner.free_bytes = rng.range(0, 2) * rng.range(0, UNIT_BYTES);
+        }
+        let outcome = cache::make_room(&ShortDisk { blobs: self, violations }, units * UNIT_BYTES);
+        if outcome.is_err() || self.lock().free_bytes < units * UNIT_BYTES {
+            violations.add(YIELDS, format!("{outcome:?} for {units} units, beside {:?}", self.lock().former));
+        }
+        outcome
+    }
+
+    /// `cairn worker prune`.
+    pub(super) fn free_all(&self, violations: &Violations) -> FreeCachesReply {
+        let inner = &mut *self.lock();
+        let free_before = inner.free_bytes;
+        let (victims, reply) = cache::all_victims(inner.entries(), inner.needed.as_ref());
+        inner.remove(&victims, violations);
+        if inner.former.values().any(|idle| *idle >= GRACE) || reply.freed_bytes != inner.free_bytes - free_before {
+            violations.add(YIELDS, format!("a prune has answered {reply:?}, and left {:?}", inner.former));
+        }
+        reply
     }
 
     /// Flips a bit in each blob.
@@ -77,7 +184,9 @@ impl SimBlobs {
     }
 
     pub(super) fn prepare(&self, package: &Package, now: Monotonic) -> Readiness {
-        let Inner { blobs, prepared, .. } = &mut *self.lock();
+        let inner = &mut *self.lock();
+        package.files().for_each(|file| inner.touch(&file.hash));
+        let Inner { blobs, prepared, .. } = inner;
         let lacking: Vec<File> = package.files().filter(|file| !blobs.contains_key(&file.hash)).cloned().collect();
         if !lacking.is_empty() {
             return Readiness::Lacks(lacking);
@@ -105,7 +214,9 @@ impl SimBlobs {
 
 impl Blobs for SimBlobs {
     fn has(&self, hash: &str) -> io::Result<bool> {
-        Ok(self.lock().blobs.contains_key(hash))
+        let inner = &mut *self.lock();
+        inner.touch(hash);
+        Ok(inner.blobs.contains_key(hash))
     }
 
     fn discard(&self, hash: &str) {
@@ -140,6 +251,7 @@ impl Blobs for SimBlobs {
         let inner = &mut *self.lock();
         let data = inner.parts.remove(&part).ok_or(io::ErrorKind::NotFound)?;
         inner.blobs.extend(hash.map(|hash| (hash.to_owned(), data.into())));
+        inner.touch(hash.unwrap_or_default());
         Ok(())
     }
 

@@ -104,7 +104,7 @@ impl SimLauncher {
 
     /// Gives the host a blob store and the drivers of packages, or none.
     pub(super) fn with_blobs(self, has_blobs: bool) -> Self {
-        Self { blobs: has_blobs.then(Arc::default), ..self }
+        Self { blobs: has_blobs.then(|| self.volumes.cache.clone()), ..self }
     }
 
     /// Gives the host private networks whose failures `rng` draws, or none.
@@ -208,6 +208,7 @@ impl SimLauncher {
             borrowed: first_borrowed.into_iter().chain(&request.more_volumes).cloned().collect(),
             backup_result: None,
             backup_report: None,
+            recorded_report: 0,
             exit: None,
         };
         let before = self.attempts.lock().unwrap().insert(token, attempt);
@@ -252,7 +253,7 @@ impl SimLauncher {
         let rng = Rng::from_seed([0; 32]).stream(&format!("shim {token} at {:?}", clock.now()));
         let mut backup = super::backup::BackupChild::of(
             &request,
-            self.host,
+            (self.host, &self.volumes.cache),
             &ledger,
             &Rng::from_seed([0; 32]).child(&format!("backup {token} at {:?}", clock.now())),
         );
@@ -323,6 +324,10 @@ impl Launcher for SimLauncher {
 
     fn backup_report(&self, token: Token) -> Option<cairn_model::proto::v1::BackupReport> {
         self.with(token, |dir| dir.backup_report.clone()).ok()?
+    }
+
+    fn confirm_backup_report(&self, token: Token, number: u64) -> io::Result<()> {
+        self.with(token, |dir| dir.recorded_report = number)
     }
 
     fn files(&self) -> Option<Arc<dyn Blobs>> {

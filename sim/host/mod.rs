@@ -12,6 +12,7 @@ pub(crate) mod overlay;
 pub(crate) mod paths;
 pub(crate) mod restic;
 pub(crate) mod sealing;
+pub(crate) mod server_backups;
 pub(crate) mod shim;
 pub mod spawn;
 pub(crate) mod storage;

@@ -14,13 +14,15 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cairn_model::io::RngStream;
-use cairn_model::io::restic::{self, Error, Findings, LOCK_REFRESH, Process, Reading, Restic, Result, Snapshot};
+use cairn_model::io::restic::{self, Error, Findings, Process, Reading, Restic, Result, Snapshot};
 use cairn_model::limits::DATA_SHARES;
 use cairn_model::proto::v1::{BackupReport, BackupRetention};
 use cairn_model::time::WallTime;
+use cairn_node::backups::repository::Listener;
 
 use super::network::HostId;
 use super::storage::{Backup, COMMON_HOST_NAME, Files, Lock, Pack, Place, SPEED, hex, instant};
+use super::timer::sleep;
 use crate::oracle::attempts::Ledger;
 use crate::oracle::repositories::{Change, Repositories};
 use crate::oracle::volume_backups::Accounts;
@@ -28,22 +30,24 @@ use crate::oracle::volume_backups::Accounts;
 /// The repository whose password is wrong.
 pub(crate) const WRONG_PASSWORD: &str = "/locked";
 
-/// restic in one attempt.
-pub(super) struct SimRestic {
+/// restic in one procedure.
+pub(crate) struct SimRestic {
     ledger: Arc<Ledger>,
     address: String,
     host: HostId,
     user: String,
+    /// Absent in an attempt, whose shim fetches the reports.
+    listener: Option<Listener>,
     inner: Mutex<Inner>,
 }
 
 struct Inner {
     rng: RngStream,
     /// The lock of the command that runs.
-    lock: Option<(u64, Lock)>,
-    /// The newest lock when the locks were last listed.
-    listed_up_to: u64,
+    lock: Option<u64>,
     report: Option<BackupReport>,
+    /// The number of the last report that the worker has confirmed.
+    recorded: u64,
     last_line: Option<String>,
 }
 
@@ -54,10 +58,30 @@ fn failed<T>(why: &str) -> Result<T> {
     Err(Error::Failed(why.into()))
 }
 
+fn rotten_index() -> Error {
+    Error::DamagedIndex("load <index/1>: ciphertext verification failed".into())
+}
+
+/// What a backup stores.
+#[derive(Clone, Copy)]
+pub(crate) struct Captured {
+    pub(super) accounts: Accounts,
+    pub(super) at: WallTime,
+}
+
 impl SimRestic {
-    pub(super) fn new(ledger: Arc<Ledger>, address: String, host: HostId, user: String, rng: RngStream) -> Self {
-        let inner = Mutex::new(Inner { rng, lock: None, listed_up_to: 0, report: None, last_line: None });
-        Self { ledger, address, host, user, inner }
+    pub(crate) fn new(ledger: Arc<Ledger>, address: String, host: HostId, user: String, rng: RngStream) -> Self {
+        let inner = Mutex::new(Inner { rng, lock: None, report: None, recorded: 0, last_line: None });
+        Self { ledger, address, host, user, listener: None, inner }
+    }
+
+    /// For a procedure that runs as a task of its host.
+    pub(crate) fn with_listener(self, listener: Listener) -> Self {
+        Self { listener: Some(listener), ..self }
+    }
+
+    pub(super) fn confirm(&self, number: u64) {
+        self.inner().recorded = number;
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -79,6 +103,11 @@ impl SimRestic {
 
     fn is_old(&self) -> bool {
         self.host.is_multiple_of(2)
+    }
+
+    /// Other hosts are not root, and have no user namespaces.
+    fn may_rename(&self) -> bool {
+        !self.host.is_multiple_of(3)
     }
 
     fn host_name(&self) -> String {
@@ -108,18 +137,13 @@ impl SimRestic {
         self.repositories().change(&self.address, what, body)
     }
 
-    /// Its caller polls it at each step of the shim, so it needs no waker.
     async fn wait(&self, duration: Duration) {
+        if self.listener.is_some() {
+            return sleep(duration).await;
+        }
+        // The shim polls it at each of its steps, so it needs no waker.
         let until = instant() + duration;
-        let mut refresh_at = instant() + LOCK_REFRESH / SPEED;
-        poll_fn(|_| {
-            if instant() >= refresh_at {
-                refresh_at = instant() + LOCK_REFRESH / SPEED;
-                self.refresh();
-            }
-            if instant() >= until { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
+        poll_fn(|_| if instant() >= until { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 
     async fn work(&self, millis_max: u64) {
@@ -127,29 +151,24 @@ impl SimRestic {
         self.wait(Duration::from_millis(millis)).await;
     }
 
-    /// A refresh writes the lock again, also if it was removed.
-    fn refresh(&self) {
-        let at = self.now();
-        if let Some((id, lock)) = self.inner().lock.clone() {
-            self.place(|place| place.files.config.map(|_| place.files.locks.insert(id, Lock { at, ..lock })));
-        }
-    }
-
     /// Returns the id of the repository too.
     async fn acquire(&self, is_exclusive: bool) -> Result<(Held, u64)> {
         self.work(150).await;
         let key = self.read(|files| Ok(files.config.unwrap_or_default()))?;
+        if self.place(|place| place.is_full || place.has_invalid_lock && !self.is_old()) {
+            return Err(Error::LockRefused("unable to create lock in backend".into()));
+        }
         let (process, id) = (Arc::new(()), self.repositories().storage(|storage| storage.next_id()));
         let holder = Arc::downgrade(&process);
         let lock = Lock { host: self.host_name(), user: self.user.clone(), is_exclusive, at: self.now(), holder };
         let conflict = |other: &Lock| Error::Locked(format!("PID 1 on {} by {}", other.host, other.user));
-        self.place(|place| place.files.lock(id, lock.clone()).map_err(conflict))?;
-        self.inner().lock = Some((id, lock));
+        self.place(|place| place.files.lock(id, lock).map_err(conflict))?;
+        self.inner().lock = Some(id);
         Ok((Held(process), key))
     }
 
     fn release(&self) {
-        if let Some((id, _)) = self.inner().lock.take() {
+        if let Some(id) = self.inner().lock.take() {
             self.place(|place| place.files.locks.remove(&id));
         }
     }
@@ -168,8 +187,13 @@ impl SimRestic {
     }
 
     /// `restic backup`. It writes the data, later the index and the snapshot.
-    pub(super) async fn backup(&self, host: &str, tags: &[String], accounts: Accounts) -> Result<String> {
+    pub(super) async fn backup(&self, host: &str, tags: &[String], captured: Captured) -> Result<String> {
+        let Captured { accounts, at: captured } = captured;
         let (_held, key) = self.acquire(false).await?;
+        if self.place(|place| place.files.is_index_rotten) {
+            self.release();
+            return Err(rotten_index());
+        }
         let at_ms = self.now().0;
         let volume = tags.iter().find(|tag| tag.starts_with("volume=")).cloned().unwrap_or_default();
         let chunks = [volume.clone(), format!("{volume} {accounts:?}")];
@@ -191,7 +215,7 @@ impl SimRestic {
         let outcome = self.still_open(key).map(|()| {
             self.place(|place| {
                 place.files.index.extend(packs);
-                let backup = Backup { snapshot: snapshot.clone(), key, chunks, accounts, is_rotten: false };
+                let backup = Backup { snapshot: snapshot.clone(), key, chunks, accounts, captured, is_rotten: false };
                 place.files.backups.insert(id, backup);
             });
             self.repositories().stored(&self.address, id);
@@ -219,6 +243,9 @@ impl SimRestic {
         self.read(|files| {
             let backup = files.backups.values().find(|it| it.snapshot.id == snapshot.id && files.is_readable(it));
             let Some(backup) = backup else { return failed("no such snapshot") };
+            if files.is_index_rotten {
+                return Err(rotten_index());
+            }
             if let Some(chunk) = backup.chunks.iter().find(|chunk| !files.has_whole(chunk)) {
                 if files.index.iter().any(|(pack, indexed)| indexed == chunk && !files.packs.contains_key(pack)) {
                     return failed("no such file or directory");
@@ -241,6 +268,9 @@ impl Restic for SimRestic {
         let is_seen = self.place(|place| place.files.config.is_some() && !(place.refuses_reads && self.is_old()));
         if is_seen {
             return failed("repository master key and config already initialized");
+        }
+        if self.place(|place| place.is_full) {
+            return failed("no space left on device");
         }
         self.work(1_000).await;
         let id = self.repositories().storage(|storage| storage.next_id());
@@ -280,6 +310,9 @@ impl Restic for SimRestic {
 
     async fn prune(&self, _: bool) -> Result<()> {
         self.exclusively(Change::Prune, |Place { files, forbids_deletions, .. }| {
+            if files.is_index_rotten {
+                return Err(rotten_index());
+            }
             let used = Vec::from_iter(files.backups.values().flat_map(|backup| backup.chunks.clone()));
             if files.backups.values().any(|it| !files.is_readable(it)) || used.iter().any(|it| !files.is_indexed(it)) {
                 return failed("data seems to be missing");
@@ -297,7 +330,7 @@ impl Restic for SimRestic {
 
     /// It reads the index and the list of packs at different times.
     async fn check(&self, reading: Reading) -> Result<Option<Findings>> {
-        let Files { backups, index, config, .. } = self.read(|files| Ok(files.clone()))?;
+        let Files { backups, index, is_index_rotten, config, .. } = self.read(|files| Ok(files.clone()))?;
         self.work(if reading == Reading::All { 1_000 } else { 200 }).await;
         self.still_open(config.unwrap_or_default())?;
         let packs = self.read(|files| Ok(files.packs.clone()))?;
@@ -306,13 +339,14 @@ impl Restic for SimRestic {
             Reading::Share(share) => pack % u64::from(DATA_SHARES) == u64::from(share),
             Reading::All => true,
         };
-        let is_rotten = |pack: &u64| is_read(*pack) && packs.get(pack).is_some_and(|pack| pack.is_rotten);
+        let is_rotten =
+            |pack: &u64| !is_index_rotten && is_read(*pack) && packs.get(pack).is_some_and(|pack| pack.is_rotten);
         let is_unreadable = |backup: &Backup| backup.is_rotten || config != Some(backup.key);
         let findings = Findings {
             text: String::new(),
             damaged_packs: index.keys().filter(|pack| is_rotten(pack)).map(|pack| hex(*pack)).collect(),
             damaged_snapshots: backups.iter().filter(|(_, it)| is_unreadable(it)).map(|(id, _)| hex(*id)).collect(),
-            is_index_wrong: index.keys().any(|pack| !packs.contains_key(pack)),
+            is_index_wrong: is_index_rotten || index.keys().any(|pack| !packs.contains_key(pack)),
         };
         let lacks_data = backups.values().flat_map(|it| &it.chunks).any(|chunk| !index.values().any(|it| it == chunk));
         let is_damaged = lacks_data || findings != Findings::default();
@@ -329,6 +363,7 @@ impl Restic for SimRestic {
             if *forbids_deletions {
                 return failed("Access Denied");
             }
+            files.is_index_rotten = false;
             files.index = files.packs.iter().map(|(id, pack)| (*id, pack.chunk.clone())).collect();
             Ok(())
         })
@@ -354,24 +389,23 @@ impl Restic for SimRestic {
     async fn locks(&self) -> Result<Vec<restic::Lock>> {
         self.work(100).await;
         let now = self.now();
-        self.inner().listed_up_to = self.repositories().storage(|storage| storage.next_id());
-        let listed = |lock: &Lock| restic::Lock { host: lock.host.clone(), at: lock.refreshed(now) };
-        self.read(|files| Ok(files.locks.values().map(listed).collect()))
+        if self.place(|place| place.has_invalid_lock) {
+            return failed("invalid lock file");
+        }
+        self.read(|files| Ok(files.locks.values().map(|lock| restic::Lock { at: lock.refreshed(now) }).collect()))
     }
 
-    /// Every second node is not root.
-    fn unlock_host(&self) -> Option<String> {
-        let is_root = self.host.is_multiple_of(2);
-        if is_root { None } else { Some(self.host_name()) }
+    async fn can_hide_host(&self) -> bool {
+        self.may_rename()
     }
 
     async fn unlock(&self) -> Result<()> {
         self.work(150).await;
         self.read(|_| Ok(()))?;
-        let (now, host, listed_up_to) = (self.now(), self.unlock_host(), self.inner().listed_up_to);
+        let now = self.now();
         // No two simulated processes can signal each other.
-        let is_stale = |lock: &Lock| lock.has_expired(now) || host.as_ref() == Some(&lock.host);
-        self.change(Change::Unlock { listed_up_to }, |place| place.files.locks.retain(|_, lock| !is_stale(lock)));
+        let is_stale = |lock: &Lock| lock.has_expired(now) || !self.may_rename() && lock.host == self.host_name();
+        self.change(Change::Unlock, |place| place.files.locks.retain(|_, lock| !is_stale(lock)));
         Ok(())
     }
 }
@@ -379,10 +413,21 @@ impl Restic for SimRestic {
 impl Process for SimRestic {
     fn say(&self, line: &str) {
         self.inner().last_line = Some(line.into());
+        if let Some(listener) = &self.listener {
+            (listener.say)(line);
+        }
     }
 
     fn publish(&self, report: &BackupReport) {
-        self.inner().report = Some(report.clone());
+        let before = self.inner().report.replace(report.clone()).map_or(0, |before| before.forgotten.len());
+        report.forgotten[before..].iter().for_each(|id| self.repositories().forgotten(&self.address, id));
+        if let Some(listener) = &self.listener {
+            (listener.publish)(report);
+        }
+    }
+
+    fn is_recorded(&self, number: u64) -> bool {
+        self.listener.is_some() || self.inner().recorded >= number
     }
 
     fn now(&self) -> WallTime {

@@ -96,6 +96,8 @@ pub(super) struct AttemptDir {
     /// How its [`BackupChild`](super::backup::BackupChild) has ended, and what that has last reported.
     pub(super) backup_result: Option<Termination>,
     pub(super) backup_report: Option<BackupReport>,
+    /// The number of the last report that the worker has confirmed.
+    pub(super) recorded_report: u64,
     pub(super) exit: Option<Exit>,
 }
 

@@ -39,6 +39,10 @@ pub(crate) struct Place {
     pub(crate) refuses_reads: bool,
     /// Only locks can be deleted.
     pub(crate) forbids_deletions: bool,
+    /// No file can be written, not even a lock.
+    pub(crate) is_full: bool,
+    /// A lock's file is empty, as after a crash of the storage. restic 0.14 ignores that.
+    pub(crate) has_invalid_lock: bool,
 }
 
 #[derive(Clone, Default)]
@@ -46,9 +50,12 @@ pub(crate) struct Files {
     /// The id in the file `config`.
     pub(crate) config: Option<u64>,
     pub(crate) backups: BTreeMap<u64, Backup>,
+    /// The snapshots that the storage has lost, and that an operator may find in a copy.
+    pub(crate) lost: BTreeMap<u64, Backup>,
     pub(crate) packs: BTreeMap<u64, Pack>,
     /// The chunk in each pack, also in packs that are lost.
     pub(crate) index: BTreeMap<u64, String>,
+    pub(crate) is_index_rotten: bool,
     pub(crate) locks: BTreeMap<u64, Lock>,
 }
 
@@ -59,6 +66,8 @@ pub(crate) struct Backup {
     pub(crate) key: u64,
     pub(crate) chunks: [String; 2],
     pub(crate) accounts: Accounts,
+    /// When those were captured.
+    pub(crate) captured: WallTime,
     pub(crate) is_rotten: bool,
 }
 
@@ -109,13 +118,17 @@ pub(crate) fn hex(id: u64) -> String {
 pub(crate) enum Mishap {
     RefusesReads,
     ForbidsDeletions,
+    IsFull,
+    InvalidLock,
     /// Its mount is missing, until the repair.
     Vanishes,
     /// Another repository is at its address, until the repair.
     IsReplaced,
     PackRots,
     PackIsLost,
+    IndexRots,
     SnapshotRots,
+    SnapshotIsLost,
     NewestSnapshotIsLost,
     DeadSharedLock,
     DeadExclusiveLock,
@@ -123,11 +136,19 @@ pub(crate) enum Mishap {
 
 impl Mishap {
     /// Those that outlast [`Place::repair`].
-    pub(crate) const DAMAGE: &[Self] =
-        &[Self::PackRots, Self::PackIsLost, Self::SnapshotRots, Self::NewestSnapshotIsLost];
+    pub(crate) const DAMAGE: &[Self] = &[
+        Self::PackRots,
+        Self::PackIsLost,
+        Self::IndexRots,
+        Self::SnapshotRots,
+        Self::SnapshotIsLost,
+        Self::NewestSnapshotIsLost,
+    ];
     pub(crate) const TROUBLE: &[Self] = &[
         Self::RefusesReads,
         Self::ForbidsDeletions,
+        Self::IsFull,
+        Self::InvalidLock,
         Self::Vanishes,
         Self::IsReplaced,
         Self::DeadSharedLock,
@@ -160,6 +181,8 @@ impl Storage {
         match mishap {
             Mishap::RefusesReads => place.refuses_reads = true,
             Mishap::ForbidsDeletions => place.forbids_deletions = true,
+            Mishap::IsFull => place.is_full = true,
+            Mishap::InvalidLock => place.has_invalid_lock = true,
             Mishap::Vanishes | Mishap::IsReplaced if place.hidden.is_some() || place.files.config.is_none() => {}
             Mishap::Vanishes => place.hidden = Some(std::mem::take(&mut place.files)),
             Mishap::IsReplaced => {
@@ -169,7 +192,9 @@ impl Storage {
             Mishap::PackRots => place.files.packs.get_mut(&pack).into_iter().for_each(|it| it.is_rotten = true),
             Mishap::PackIsLost => drop(place.files.packs.remove(&pack)),
             Mishap::SnapshotRots => place.files.backups.get_mut(&backup).into_iter().for_each(|it| it.is_rotten = true),
-            Mishap::NewestSnapshotIsLost => drop(place.files.backups.pop_last()),
+            Mishap::IndexRots => place.files.is_index_rotten = !place.files.index.is_empty(),
+            Mishap::SnapshotIsLost => place.files.lost.extend(place.files.backups.remove_entry(&backup)),
+            Mishap::NewestSnapshotIsLost => place.files.lost.extend(place.files.backups.pop_last()),
             Mishap::DeadSharedLock | Mishap::DeadExclusiveLock => {
                 let is_exclusive = mishap == Mishap::DeadExclusiveLock;
                 let (host, user) = (COMMON_HOST_NAME.into(), "operator".into());
@@ -186,6 +211,21 @@ impl Storage {
         process
     }
 
+    /// Does by hand what a problem's text asks for.
+    pub(crate) fn follow_by_hand(&mut self, address: &str, text: &str) {
+        let files = &mut self.place(address).files;
+        files.backups.retain(|id, _| !text.contains(&format!("snapshots/{}", hex(*id))));
+        files.packs.retain(|id, _| !text.contains(&format!("/{}", hex(*id))));
+        self.unlock_if_asked(address, text);
+    }
+
+    /// Removes the dead locks if a problem or a command's error asks for that.
+    pub(crate) fn unlock_if_asked(&mut self, address: &str, text: &str) {
+        if text.contains("restic unlock") {
+            self.place(address).files.locks.retain(|_, lock| lock.is_live());
+        }
+    }
+
     pub(crate) fn unlock_as_operator(&mut self, address: &str, process: &Arc<()>) {
         self.place(address).files.locks.retain(|_, lock| !lock.holder.ptr_eq(&Arc::downgrade(process)));
     }
@@ -196,6 +236,8 @@ impl Place {
     pub(crate) fn repair(&mut self) {
         self.refuses_reads = false;
         self.forbids_deletions = false;
+        self.is_full = false;
+        self.has_invalid_lock = false;
         if let Some(hidden) = self.hidden.take() {
             self.files = hidden;
         }
@@ -219,7 +261,7 @@ impl Files {
     /// Whether some pack in the index has this chunk, and is whole.
     pub(crate) fn has_whole(&self, chunk: &str) -> bool {
         let is_whole = |pack: &u64| self.packs.get(pack).is_some_and(|pack| !pack.is_rotten);
-        self.index.iter().any(|(pack, indexed)| indexed == chunk && is_whole(pack))
+        !self.is_index_rotten && self.index.iter().any(|(pack, indexed)| indexed == chunk && is_whole(pack))
     }
 
     pub(crate) fn is_indexed(&self, chunk: &str) -> bool {

@@ -8,9 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use cairn_model::ids::Token;
 use cairn_model::io::{Position, Rng, RngStream, Volumes};
-use cairn_model::proto::v1::{CopyRole, Manifest, VolumeContents, VolumeCopy, VolumeFile, VolumeSnapshot};
+use cairn_model::proto::v1::{
+    CopyRole, FreeCachesReply, Manifest, VolumeContents, VolumeCopy, VolumeFile, VolumeSnapshot,
+};
 use serde::{Deserialize, Serialize};
 
+use super::blobs::SimBlobs;
 use super::shim::AttemptDir;
 use crate::oracle::attempts::Ledger;
 use crate::oracle::guest::Contents;
@@ -78,6 +81,8 @@ pub(super) struct SimVolumes {
     attempts: Arc<Mutex<BTreeMap<Token, AttemptDir>>>,
     complete: Mutex<BTreeMap<String, Volume>>,
     partial: Mutex<BTreeMap<String, Partial>>,
+    /// It shares their disk.
+    pub(super) cache: Arc<SimBlobs>,
     rng: Mutex<RngStream>,
     ledger: Arc<Ledger>,
 }
@@ -89,7 +94,8 @@ fn not_found() -> io::Error {
 impl SimVolumes {
     pub(super) fn new(label: &str, attempts: Arc<Mutex<BTreeMap<Token, AttemptDir>>>, ledger: Arc<Ledger>) -> Self {
         let rng = Mutex::new(Rng::from_seed([0; 32]).stream(label));
-        Self { attempts, complete: Mutex::default(), partial: Mutex::default(), rng, ledger }
+        let cache = Arc::new(SimBlobs::new(Rng::from_seed([0; 32]).stream(&format!("cache beside {label}"))));
+        Self { attempts, complete: Mutex::default(), partial: Mutex::default(), cache, rng, ledger }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Volume>> {
@@ -200,6 +206,7 @@ impl Volumes for SimVolumes {
             if self.rng.lock().unwrap().chance(FAILS_PERMILLE) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
+            self.cache.make_room(&self.ledger.violations)?;
             let file = vec![0; contents.files[0].bytes as usize];
             partial.insert(name.into(), Partial { generation, file, checkpoint: (0, 0) });
         }
@@ -230,6 +237,10 @@ impl Volumes for SimVolumes {
         let image = Image::from_file(&partial.file).unwrap_or_default();
         volumes.insert(name.into(), Volume { image, manifest: manifest.clone() });
         Ok(())
+    }
+
+    fn free_caches(&self) -> io::Result<FreeCachesReply> {
+        Ok(self.cache.free_all(&self.ledger.violations))
     }
 
     fn remove(&self, copy: &VolumeCopy) -> io::Result<()> {

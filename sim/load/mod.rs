@@ -24,6 +24,7 @@ mod placement;
 pub mod protocol;
 pub mod readers;
 mod restores;
+mod server_backups;
 pub mod services;
 mod sites;
 pub mod stock;
@@ -49,6 +50,9 @@ use crate::run::{Run, Verdict};
 #[async_trait(?Send)]
 #[allow(unused_variables)] // by default it does nothing
 pub trait Load: Any + Send + Sync {
+    /// Chooses options of the nodes, before any of them starts.
+    fn configure(&self, run: &Run) {}
+
     /// Writes initial data, after the cluster has formed and before faults begin.
     async fn prepare(self: Arc<Self>, run: &Run) {}
 
@@ -84,6 +88,7 @@ impl Loads {
             Arc::<stock::Stock>::default(),
             Arc::new(unauthenticated::Unauthenticated),
             Arc::new(keys::Keys),
+            Arc::new(server_backups::ServerBackups),
             // These loads must finish before `Submissions` waits for all tasks to end.
             Arc::<objects::Objects>::default(),
             Arc::new(volume_backups::VolumeBackups),

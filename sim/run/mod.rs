@@ -239,6 +239,7 @@ impl Run {
 
     async fn phases(&self) -> Result<(), Verdict> {
         self.cluster.world.network.set_weather(self.cluster.plan.weather);
+        self.loads.each().for_each(|load| load.configure(self));
         self.form().await?;
         for load in self.loads.each() {
             load.clone().prepare(self).await;

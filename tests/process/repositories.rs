@@ -11,6 +11,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use age::secrecy::ExposeSecret as _;
+use serde_json::Value;
+
 use super::running::{Running, node, text, until};
 use super::volume_backups::Site;
 
@@ -91,6 +94,28 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
+fn snapshot_file(repository: &Path, id: &str) -> PathBuf {
+    let has_id = |path: &PathBuf| path.file_name().unwrap().to_str().unwrap().starts_with(id);
+    files(&repository.join("snapshots")).into_iter().find(has_id).unwrap()
+}
+
+/// Starts a backup by another client, which holds its lock until its input ends. Also returns that lock.
+fn other_client(repository: &Path, user: &str) -> (Child, PathBuf) {
+    let locks = repository.join("locks");
+    let before = files(&locks);
+    let mut command = Command::new("setpriv");
+    command.args(["--reuid", user, "restic", "--no-cache", "backup", "--stdin", "--quiet", "--repo"]).arg(repository);
+    let child = command.env("RESTIC_PASSWORD", "sesame").current_dir("/").stdin(Stdio::piped()).spawn().unwrap();
+    let taken = || files(&locks).into_iter().find(|path| !before.contains(path));
+    until("the lock is taken", || taken().is_some());
+    (child, taken().unwrap())
+}
+
+fn finish(mut other_client: Child) {
+    other_client.stdin.take().unwrap().write_all(b"data").unwrap();
+    assert!(other_client.wait().unwrap().success());
+}
+
 fn flip_a_byte(path: &Path) {
     let mut bytes = fs::read(path).unwrap();
     let middle = bytes.len() / 2;
@@ -99,12 +124,12 @@ fn flip_a_byte(path: &Path) {
 }
 
 /// Starts a command, and returns once it has said `words`.
-fn spawn_until(site: &Site, line: &str, words: &str) -> Child {
-    let mut child = site.command(line).stderr(Stdio::piped()).spawn().unwrap();
+fn spawn_until(mut command: Command, words: &str) -> Child {
+    let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
     let mut said = Vec::new();
     let has_said = lines.by_ref().inspect(|line| said.push(line.clone())).any(|line| line.contains(words));
-    assert!(has_said, "{line}: {said:?}");
+    assert!(has_said, "{command:?}: {said:?}");
     std::thread::spawn(move || lines.for_each(|line| println!("{line}")));
     child
 }
@@ -191,32 +216,46 @@ fn a_restore_takes_an_older_backup_only_by_its_id() {
     site.says(1, "volume restore db/0", &option);
     fs::remove_file(&newer).unwrap();
     site.says(1, "volume restore db/0", &option);
-    site.says(0, "volume maintain db/0", "is gone");
-    until_problem(&site, "has lost the newest backup");
     site.cairn(0, &format!("volume restore db/0 {option}"));
+}
+
+#[test]
+fn an_older_backup_that_is_gone_is_a_problem_until_it_is_back_or_given_up() {
+    let (site, repository) = backed_up(3);
+    let id = site.json("volume backup db/0")["backup"]["id"].as_str().unwrap().to_owned();
+    site.cairn(0, "volume backup db/0");
+    let (path, away) = (snapshot_file(&repository, &id), repository.with_extension("away"));
+    fs::rename(&path, &away).unwrap();
+    site.says(1, "volume maintain db/0", "--forget-missing");
+    until_problem(&site, &format!("has lost the backup {id} (db/0, "));
+    site.says(0, "volume backups db/0", "has lost the backup");
+
+    fs::rename(&away, &path).unwrap();
+    site.cairn(0, "volume backup db/0");
+    site.says(0, "volume maintain db/0", "deleted 1 backup");
+    until_no_problem(&site);
+    fs::remove_file(&path).unwrap();
+    site.says(1, "volume maintain db/0", &format!("gone from the repository: {id}\n"));
+    site.says(0, "volume maintain db/0 --forget-missing", &id);
+    site.cairn(0, "volume maintain db/0");
+    until_no_problem(&site);
 }
 
 #[test]
 fn a_dead_lock_is_removed_and_a_live_one_delays_only_the_deletions() {
     let (site, repository) = backed_up(1);
-    let locks = repository.join("locks");
-    let dead_lock = files(&locks).remove(0);
+    let dead_lock = files(&repository.join("locks")).remove(0);
 
     // restic's own `unlock` would take this one for dead: the task's user cannot signal a process of root.
-    let mut command = Command::new("restic");
-    command.args(["--no-cache", "backup", "--stdin", "--quiet", "--repo"]).arg(&repository);
-    let mut live = command.env("RESTIC_PASSWORD", "sesame").stdin(Stdio::piped()).spawn().unwrap();
-    until("the lock is taken", || files(&locks).len() == 2);
-    let live_lock = files(&locks).into_iter().find(|path| *path != dead_lock).unwrap();
+    let (live, live_lock) = other_client(&repository, "root");
 
     site.cairn(0, "volume backup db/0");
-    let mut maintenance = spawn_until(&site, "volume maintain db/0", "removed the expired locks");
+    let mut maintenance = spawn_until(site.command("volume maintain db/0"), "removed the expired locks");
     assert!(live_lock.exists() && !dead_lock.exists());
     site.cairn(0, "volume backup db/0");
     assert!(maintenance.try_wait().unwrap().is_none());
 
-    live.stdin.take().unwrap().write_all(b"data").unwrap();
-    assert!(live.wait().unwrap().success());
+    finish(live);
     assert!(maintenance.wait().unwrap().success());
 }
 
@@ -224,7 +263,7 @@ fn a_dead_lock_is_removed_and_a_live_one_delays_only_the_deletions() {
 fn a_password_in_an_address_is_shown_only_to_deployers() {
     // Nothing listens on port 1.
     let site = deploy("to = 'rest:http://backups:tangerine@127.0.0.1:1/db'\ntimeout = '1m'");
-    let mut backup = spawn_until(&site, "volume backup db/0", "task");
+    let mut backup = spawn_until(site.command("volume backup db/0"), "task");
     let processes = text(&Command::new("ps").args(["-eo", "args"]).output().unwrap().stdout);
     assert!(!processes.contains("tangerine@"), "{processes}");
     backup.kill().unwrap();
@@ -257,51 +296,145 @@ fn ssh_gets_its_key_as_the_user_of_tasks_and_its_words_reach_the_user() {
     }
 }
 
+/// A server that backs itself up to the directory `repository`.
+struct Server {
+    running: Option<Running>,
+    /// The arguments of `setpriv`, which starts it.
+    privileges: String,
+    options: String,
+    repository: PathBuf,
+    dir: tempfile::TempDir,
+}
+
+impl Server {
+    fn new(options: &str, privileges: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).unwrap();
+        let (variables, identity) = (dir.path().join("restic.env"), age::x25519::Identity::generate());
+        fs::write(&variables, "RESTIC_PASSWORD=sesame\n").unwrap();
+        fs::set_permissions(&variables, fs::Permissions::from_mode(0o600)).unwrap();
+        fs::write(dir.path().join("backup.key"), identity.to_string().expose_secret()).unwrap();
+        let repository = dir.path().join("repository");
+        let options = format!(
+            "start --data-dir n1 {options} --backup-to {} --backup-env restic.env --backup-encrypt-to {}",
+            repository.display(),
+            identity.to_public()
+        );
+        Self { running: None, privileges: privileges.into(), options, repository, dir }
+    }
+
+    /// Starts it, or restarts it.
+    fn start(&mut self) {
+        let mut more = "--bootstrap --listen 127.0.0.1:0".to_owned();
+        if let Some(mut running) = self.running.take() {
+            running.signal("-TERM");
+            assert!(running.child.wait().unwrap().success());
+            more = format!("--listen {}", running.address);
+        }
+        let mut command = Command::new("setpriv");
+        command.args(self.privileges.split_whitespace()).arg(node().get_program()).current_dir(&self.dir);
+        command.args(self.options.split(' ').chain(more.split(' ')));
+        self.running = Some(Running::spawn(command));
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = node();
+        command.args(line.split(' ')).env("CAIRN_ENDPOINTS", &self.running.as_ref().unwrap().address);
+        command.current_dir(&self.dir);
+        command
+    }
+
+    #[track_caller]
+    fn says(&self, status: i32, line: &str, words: &str) {
+        let output = self.command(line).output().unwrap();
+        let said = text(&output.stdout) + &text(&output.stderr);
+        assert!(output.status.code() == Some(status) && said.contains(words), "{line}: {said}");
+    }
+
+    fn has_problem(&self, words: &str) -> bool {
+        self.running.as_ref().unwrap().status()["problems"].to_string().contains(words)
+    }
+
+    fn snapshots(&self) -> Vec<PathBuf> {
+        files(&self.repository.join("snapshots"))
+    }
+}
+
 #[test]
 fn a_server_creates_no_repository_and_maintains_the_one_that_it_knows() {
-    let dir = tempfile::tempdir().unwrap();
-    fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).unwrap();
-    let repository = dir.path().join("repository");
-    let variables = dir.path().join("restic.env");
-    fs::write(&variables, "RESTIC_PASSWORD=sesame\n").unwrap();
-    fs::set_permissions(&variables, fs::Permissions::from_mode(0o600)).unwrap();
-    let options = format!(
-        "--bootstrap --backup-every 3s --backup-keep 1 --backup-to {} --backup-env {} --backup-encrypt-to {}",
-        repository.display(),
-        variables.display(),
-        age::x25519::Identity::generate().to_public()
-    );
-    let options = Vec::from_iter(options.split(' '));
-    let mut server = Running::member(dir.path(), "n1", "127.0.0.1:0", &options);
-    let address = server.address.clone();
-    let maintain = |status: i32, option: &[&str], words: &str| {
-        let mut command = node();
-        let output = command.args(["snapshot", "maintain"]).args(option).env("CAIRN_ENDPOINTS", &address);
-        let output = output.output().unwrap();
-        let said = text(&output.stdout) + &text(&output.stderr);
-        assert!(output.status.code() == Some(status) && said.contains(words), "{option:?}: {said}");
-    };
-    maintain(1, &[], "restic init");
-    assert!(!repository.exists());
+    let mut server = Server::new("--backup-every 3s --backup-keep 1", "");
+    server.start();
+    server.says(1, "snapshot maintain", "restic init");
+    assert!(!server.repository.exists());
 
-    let snapshots = || files(&repository.join("snapshots"));
     // The server must not see half of a repository.
-    create_repository(&dir.path().join("new"));
-    fs::rename(dir.path().join("new"), &repository).unwrap();
-    until("two backups", || snapshots().len() >= 2);
-    let before = snapshots();
-    maintain(0, &["--read-all"], "all its data was read");
+    create_repository(&server.dir.path().join("new"));
+    fs::rename(server.dir.path().join("new"), &server.repository).unwrap();
+    until("two backups", || server.snapshots().len() >= 2);
+    let before = server.snapshots();
+    server.says(0, "snapshot maintain --read-all", "all its data was read");
     assert!(before.iter().any(|path| !path.exists()));
+    server.says(0, "snapshot maintain", "was checked");
 
     // It remembers the repository through a restart.
-    server.signal("-TERM");
-    assert!(server.child.wait().unwrap().success());
-    fs::rename(&repository, dir.path().join("away")).unwrap();
-    restic_init(&repository);
-    let server = Running::member(dir.path(), "n1", &address, &options[1..]);
-    maintain(1, &[], "--new-repository");
-    until("the problem", || server.status()["problems"].to_string().contains("--new-repository"));
-    assert_eq!(snapshots(), [] as [PathBuf; 0]);
-    maintain(0, &["--new-repository"], "was checked");
-    until("a backup", || !snapshots().is_empty());
+    restic_init(&server.dir.path().join("new"));
+    server.options = server.options.replace("every 3s", "every 1h");
+    server.start();
+    fs::rename(&server.repository, server.dir.path().join("away")).unwrap();
+    fs::rename(server.dir.path().join("new"), &server.repository).unwrap();
+    server.start();
+    server.says(1, "snapshot maintain", "--new-repository");
+    until("the problem", || server.has_problem("--new-repository"));
+    assert_eq!(server.snapshots(), [] as [PathBuf; 0]);
+    server.says(0, "snapshot maintain --new-repository", "was checked");
+    until("a backup", || !server.snapshots().is_empty());
+}
+
+#[test]
+fn a_servers_lost_backup_is_a_problem_and_a_download_names_it() {
+    let mut server = Server::new("--backup-every 2s", "");
+    create_repository(&server.repository);
+    server.start();
+    until("three backups", || server.snapshots().len() >= 3);
+    let mut command = Command::new("restic");
+    command.args(["--no-cache", "--no-lock", "snapshots", "--json", "--repo"]).arg(&server.repository);
+    let listed: Value =
+        serde_json::from_slice(&command.env("RESTIC_PASSWORD", "sesame").output().unwrap().stdout).unwrap();
+    let [id, time] = ["short_id", "time"].map(|field| listed[1][field].as_str().unwrap());
+    fs::remove_file(snapshot_file(&server.repository, id)).unwrap();
+
+    let from = server.repository.display();
+    let download =
+        format!("snapshot download old --from {from} --env-file restic.env --identity backup.key --at {time}");
+    server.says(0, &download, &format!("warning: the backup {id} of "));
+    server.start();
+    server.says(1, "snapshot maintain", &format!("has lost the backup {id}"));
+    assert!(server.has_problem("--forget-missing"));
+    server.says(0, "snapshot maintain --forget-missing", id);
+    assert!(!server.has_problem("--forget-missing"));
+}
+
+#[test]
+fn a_node_that_is_not_privileged_removes_a_dead_lock_only_in_a_user_namespace() {
+    // From Linux 5.12 on, root needs CAP_SETFCAP for one.
+    for privileges in ["--bounding-set=-sys_admin,-kill", "--bounding-set=-sys_admin,-kill,-setfcap"] {
+        let probe = Command::new("setpriv").args([privileges, "unshare", "-Ur", "-u", "true"]).output().unwrap();
+        let mut server = Server::new("--backup-every 1h", privileges);
+        create_repository(&server.repository);
+        let dead_lock = files(&server.repository.join("locks")).remove(0);
+        let (live, live_lock) = other_client(&server.repository, "nobody");
+        // In its namespace, root has only the permissions of others.
+        succeed(Command::new("chmod").args(["-R", "o+rwX"]).arg(&server.repository));
+        server.start();
+        if probe.status.success() {
+            let mut maintenance = spawn_until(server.command("snapshot maintain"), "removed the expired locks");
+            assert!(live_lock.exists() && !dead_lock.exists());
+            finish(live);
+            assert!(maintenance.wait().unwrap().success());
+        } else {
+            server.says(1, "snapshot maintain", "run: restic unlock");
+            assert!(live_lock.exists() && dead_lock.exists());
+            finish(live);
+        }
+    }
 }

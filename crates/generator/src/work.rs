@@ -201,12 +201,15 @@ pub(crate) fn report_backup(it: &Source<'_, '_>) -> ReportBackup {
         is_checked: it.one_in(2),
         damage: it.one_in(4).then(|| RepositoryDamage { remedy: it.below(4) as i32, ..default() }),
         missing: it.some(2, || it.text(&["01", "02"])),
+        is_compared: it.one_in(2),
+        found: it.some(2, || StoredBackup { id: it.text(&["01", "03"]), source: volume(it).owner(), ..default() }),
+        forgotten: it.some(2, || it.text(&["01", "02", "03"])),
     };
     ReportBackup { task: found.id, token: task::current(&found).map_or(0, |it| it.token), report: Some(report) }
 }
 
 pub(crate) fn maintain_repository(it: &Source<'_, '_>) -> MaintainRepository {
-    MaintainRepository { owner: backed_up_volume(it).owner(), mode: it.below(4) as i32 }
+    MaintainRepository { owner: backed_up_volume(it).owner(), mode: it.below(4) as i32, forgets_missing: it.one_in(4) }
 }
 
 pub(crate) fn schedule_maintenance(it: &Source<'_, '_>) -> ScheduleMaintenance {

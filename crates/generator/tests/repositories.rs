@@ -220,11 +220,46 @@ fn a_failed_maintenance_is_a_problem_of_its_own_and_is_repeated() {
     assert_eq!(cluster.problems(), [text]);
     cluster.wait(HOUR);
     let task = cluster.running(BackupVerb::Maintain).remove(0);
-    cluster.report(&task, json!({"is_checked": true, "missing": ["01"]}));
+    cluster.report(&task, json!({"is_checked": true}));
     cluster.end(&task, "REASON_EXITED", 0);
-    assert!(matches!(&cluster.problems()[..], [text] if text.contains("has lost the newest backup of db/0")));
-    cluster.back_up("db/0", "aa");
     assert_eq!(cluster.problems(), [""; 0]);
+}
+
+#[test]
+fn a_catalog_has_the_backups_that_were_stored_or_found_and_not_forgotten() {
+    let mut cluster = Cluster::new(NEWEST);
+    cluster.deploy("db", 1, "s3:bucket");
+    cluster.back_up("db/0", "aa");
+    // Returns the ids that the maintenance was to expect.
+    let maintain = |cluster: &mut Cluster, id: &str, mut report: Value| {
+        cluster.wait(24 * HOUR);
+        let task = cluster.running(BackupVerb::Maintain).remove(0);
+        (report["repository_id"], report["is_checked"], report["is_compared"]) = (json!(id), json!(true), json!(true));
+        cluster.report(&task, report);
+        cluster.end(&task, "REASON_EXITED", 0);
+        work_of(&task).backups.unwrap().ids
+    };
+    let found = json!([{"id": "02", "at_ms": 2_000, "source": "db/0"}, {"id": "03", "at_ms": 3_000, "source": "db/0"}]);
+    assert_eq!(maintain(&mut cluster, "aa", json!({"found": found, "forgotten": ["01"]})), ["01"]);
+    assert_eq!(maintain(&mut cluster, "aa", json!({"missing": ["02"]})), ["02", "03"]);
+    assert!(
+        matches!(&cluster.problems()[..], [it] if it.contains("has lost the backup 02 (db/0, 1970-01-01T00:00:02Z)"))
+    );
+
+    // A restore is told which backup it must not pass over.
+    cluster.send(json!({"run_backup": {"owner": "db/0", "verb": "BACKUP_VERB_RESTORE", "until_ms": 2_999}})).unwrap();
+    cluster.wait(Duration::ZERO);
+    let restore = cluster.running(BackupVerb::Restore).remove(0);
+    assert_eq!(work_of(&restore).newest.unwrap().id, "02");
+    cluster.end(&restore, "REASON_EXITED", 1);
+
+    // Another repository has a catalog of its own.
+    cluster
+        .send(json!({"run_backup": {"owner": "db/0", "verb": "BACKUP_VERB_STORE", "accepts_repository": true}}))
+        .unwrap();
+    cluster.back_up("db/0", "bb");
+    assert_eq!(cluster.problems(), [""; 0]);
+    assert_eq!(maintain(&mut cluster, "bb", json!({})), ["01"]);
 }
 
 #[test]

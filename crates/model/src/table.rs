@@ -94,6 +94,7 @@ tables! {
     Receipts = "receipts",
     AuditIndexes = "audit indexes",
     Repositories = "repositories",
+    Catalogs = "catalogs",
 }
 
 impl Table {

@@ -14,7 +14,6 @@ use cairn_model::io::{Channel, Disk, Io};
 use cairn_model::limits::{CERTIFICATE_WARNING, WORKER_CERTIFICATE_TTL};
 use cairn_model::time::{Monotonic, WallTime};
 use cairn_sdk::client::Client;
-use redb::StorageBackend as _;
 use tokio::sync::SetOnce;
 
 /// The file with the servers' CAs. A data directory has it while the cluster issues its worker's certificates.
@@ -136,16 +135,8 @@ fn is_stored(disk: &dyn Disk) -> Result<bool, Fault> {
 }
 
 fn store(disk: &dyn Disk, authorities: &str) -> Result<(), Fault> {
-    let new = format!("{AUTHORITIES_FILE}.new");
-    let write = || {
-        let file = disk.open(&new)?;
-        file.set_len(authorities.len() as u64)?;
-        file.write(0, authorities.as_bytes())?;
-        file.sync_data()?;
-        disk.rename(&new, AUTHORITIES_FILE)?;
-        disk.sync_dir()
-    };
-    write().context(|| format!("write {AUTHORITIES_FILE} in {}", disk.describe()))
+    crate::small_file::replace(disk, AUTHORITIES_FILE, authorities.as_bytes())
+        .context(|| format!("write {AUTHORITIES_FILE} in {}", disk.describe()))
 }
 
 #[cfg(test)]

@@ -36,6 +36,7 @@ pub mod salvage;
 mod scrapers;
 mod scrub;
 mod shared;
+mod small_file;
 mod space;
 mod start;
 pub mod state_machine;

@@ -42,6 +42,8 @@ pub(crate) struct Wanted {
     pub(crate) kills: bool,
     /// It succeeds once its files are ready, and is not started.
     pub(crate) only_prepares: bool,
+    /// The number of the attempt's last backup report that the state has.
+    pub(crate) recorded_report: u64,
 }
 
 /// The state that a round has observed.
@@ -233,11 +235,16 @@ impl Executor {
         }
         now.extend(self.not_started.values().cloned());
         // This follows the listing, so the report of an attempt that has ended is its last.
-        for Wanted { request, .. } in wanted {
+        for Wanted { request, recorded_report, .. } in wanted {
+            let token = request.launch.token;
             if request.options.backup.as_ref().is_some_and(|work| work.expected.is_some())
-                && let Some(report) = self.launcher.backup_report(request.launch.token)
+                && let Some(report) = self.launcher.backup_report(token)
             {
-                observed.backups.insert(request.launch.token, report);
+                // Only a deletion waits for this.
+                if !report.forgotten.is_empty() {
+                    note(token, "confirm a report", self.launcher.confirm_backup_report(token, *recorded_report));
+                }
+                observed.backups.insert(token, report);
             }
         }
         observed.lacking.retain(|token, _| !self.not_started.contains_key(token));

@@ -139,7 +139,8 @@ impl Shared {
             let (stop, only_prepares) = (self.stop_reason(task), task.prepares_on > 0);
             let kills =
                 task.kill_wanted || self.is_overdue.load(Ordering::Relaxed) && !task::disconnect(task).is_zero();
-            Some(Wanted { request, lacks, begun, stop, kills, only_prepares })
+            let recorded_report = task.backup_report.as_ref().map_or(0, |report| report.number);
+            Some(Wanted { request, lacks, begun, stop, kills, only_prepares, recorded_report })
         });
         let (reply, found) = oneshot::channel();
         let unfetched = self.downloads().failures();

@@ -14,16 +14,14 @@ use cairn_model::proto::v1::{BackupVerb, MaintainRepository, MaintenanceMode, Ru
 use cairn_model::rules::backup::{job_of, work};
 use cairn_sdk::client::{Client, ClientError};
 
-use super::{BANK, await_end, finish, policy, request, stop_tasks};
-use crate::host::storage::{Mishap, SPEED, hex};
+use super::{BANK, await_end, finish, note_reported, policy, request, stop_tasks};
+use crate::host::storage::{Mishap, SPEED};
 use crate::host::timer::sleep;
 use crate::oracle::attempts::Ledger;
-use crate::oracle::repositories::KEPT;
+use crate::oracle::repositories::{KEPT, Moment, REMEDY};
 
-const KNOWN: &str = "a backup restores, or a problem says that it does not";
-const REMEDY: &str = "the remedies of a repository's problem end it";
-/// A repair, a backup and the deletion of what is still damaged; before that, perhaps a file that is deleted by hand.
-const REMEDIES_MAX: usize = 6;
+/// A repair, a backup and the deletion of what is still damaged; perhaps a file or a lock that is deleted by hand.
+const REMEDIES_MAX: usize = 8;
 
 pub(super) struct Audit<'a> {
     pub(super) client: &'a Client,
@@ -39,8 +37,10 @@ pub(super) async fn of_bank(client: &Client, ledger: &Ledger, address: &str) -> 
     };
     spec.backup = Some(cairn_model::proto::v1::BackupPolicy { precedes_updates: false, ..policy(address) });
     client.put_job(spec, None).await?;
-    stop_tasks(client).await?;
+    stop_tasks(client, ledger).await?;
+    ledger.repositories().end_pardon(address, true);
     let audit = Audit { client, ledger, address, owner: &format!("{BANK}/0") };
+    let began = ledger.repositories().now();
     // The bank may have no volume, or no backup.
     match client.maintain_repository(audit.request(MaintenanceMode::ReadAll)).await {
         Ok(id) => check_exited(&await_end(client, id).await?)?,
@@ -48,7 +48,7 @@ pub(super) async fn of_bank(client: &Client, ledger: &Ledger, address: &str) -> 
         Err(error) => return Err(error.into()),
     }
     sometimes!("a repository was audited after its mishaps");
-    audit.compare().await.map(drop)
+    audit.compare(began).await
 }
 
 /// Fails unless a task's program has run to its end.
@@ -59,17 +59,32 @@ fn check_exited(task: &Task) -> Result<(), BoxError> {
 
 impl Audit<'_> {
     fn request(&self, mode: MaintenanceMode) -> MaintainRepository {
-        MaintainRepository { owner: self.owner.into(), mode: mode.into() }
+        MaintainRepository { owner: self.owner.into(), mode: mode.into(), forgets_missing: false }
     }
 
     async fn maintain(&self, mode: MaintenanceMode) -> Result<Task, BoxError> {
-        let task = await_end(self.client, self.client.maintain_repository(self.request(mode)).await?).await?;
+        self.maintain_with(self.request(mode)).await
+    }
+
+    async fn maintain_with(&self, request: MaintainRepository) -> Result<Task, BoxError> {
+        let gives_up = request.forgets_missing || request.mode() == MaintenanceMode::DeleteDamaged;
+        if gives_up {
+            self.ledger.repositories().begin_pardon(self.address);
+        }
+        let task = await_end(self.client, self.client.maintain_repository(request).await?).await?;
+        if gives_up {
+            self.ledger.repositories().end_pardon(self.address, false);
+        }
+        for exit in task.attempts.iter().flat_map(|attempt| &attempt.exit) {
+            self.ledger.repositories().storage(|storage| storage.unlock_if_asked(self.address, &exit.message));
+        }
         check_exited(&task).map(|()| task)
     }
 
     /// Runs a task to its end, and returns whether it has succeeded.
     async fn run(&self, request: RunBackup) -> Result<bool, BoxError> {
         let task = await_end(self.client, self.client.run_backup(request).await?).await?;
+        note_reported(&task, self.ledger);
         check_exited(&task).map(|()| task.phase() == TaskPhase::Succeeded)
     }
 
@@ -98,30 +113,32 @@ impl Audit<'_> {
             .collect())
     }
 
-    /// After a cycle of verification: each backup in the repository restores, or a problem says otherwise. Returns the problems.
-    async fn compare(&self) -> Result<Vec<String>, BoxError> {
-        let broken = self.ledger.repositories().broken(self.address);
+    async fn compare(&self, began: Moment) -> Result<(), BoxError> {
         let problems = self.problems().await?;
-        if !broken.is_empty() && !problems.iter().any(|text| text.contains("has its backups in a repository that")) {
-            let ids = Vec::from_iter(broken.iter().map(|backup| backup.snapshot.short_id()));
-            self.ledger
-                .violations
-                .add(KNOWN, format!("{ids:?} at {} do not; the problems are {problems:?}", self.address));
-        }
-        Ok(problems)
+        self.ledger.repositories().compare(self.address, began, &|_| true, &problems);
+        Ok(())
     }
 
     /// Lets one thing happen to the repository of an instance that has some backups.
     pub(super) async fn with_mishap(&self, rng: &mut RngStream) -> Result<(), BoxError> {
         let repositories = self.ledger.repositories();
         for _ in 0..=rng.range(0, KEPT.into()) {
-            finish(self.client, request(self.owner, BackupVerb::Store)).await?;
+            note_reported(&finish(self.client, request(self.owner, BackupVerb::Store)).await?, self.ledger);
         }
+        stop_tasks(self.client, self.ledger).await?;
         repositories.note_known(self.address);
         let mishap = *rng.pick(&[Mishap::DAMAGE, Mishap::TROUBLE].concat());
         repositories.storage(|storage| storage.befall(self.address, mishap, rng));
         match mishap {
             Mishap::Vanishes | Mishap::IsReplaced | Mishap::RefusesReads => self.expect_refusal(mishap).await?,
+            Mishap::IsFull | Mishap::InvalidLock => {
+                if !self.back_up().await? && self.problems().await?.is_empty() {
+                    self.ledger.violations.add("a failed backup is a problem", format!("after {mishap:?}"));
+                }
+                if !self.rehearse(0).await? {
+                    self.ledger.violations.add("a restore needs no lock", format!("after {mishap:?}"));
+                }
+            }
             Mishap::ForbidsDeletions | Mishap::DeadSharedLock | Mishap::DeadExclusiveLock => {
                 // The operator's own restic is at work meanwhile, perhaps for longer than a dead lock lasts.
                 let own = repositories.storage(|storage| storage.lock_as_operator(self.address));
@@ -130,36 +147,65 @@ impl Audit<'_> {
                     sleep(lasts).await;
                     drop(own);
                 });
-                if !self.back_up().await? {
+                // Some workers can only name a dead lock.
+                let names_lock = |text: &String| mishap == Mishap::DeadExclusiveLock && text.contains("restic unlock");
+                if !self.back_up().await? && !self.problems().await?.iter().any(names_lock) {
                     self.ledger
                         .violations
                         .add("a lock or a ban on deletions fails no backup", format!("after {mishap:?}"));
                 }
             }
-            Mishap::PackRots | Mishap::PackIsLost | Mishap::SnapshotRots | Mishap::NewestSnapshotIsLost => {
-                self.expect_no_older_restore().await?;
+            Mishap::PackRots
+            | Mishap::PackIsLost
+            | Mishap::IndexRots
+            | Mishap::SnapshotRots
+            | Mishap::SnapshotIsLost
+            | Mishap::NewestSnapshotIsLost => {
+                self.expect_no_older_restore(mishap, rng).await?;
             }
         }
 
         if rng.chance(500) {
             self.interrupt_maintenance(rng).await?;
         }
+        let began = repositories.now();
         self.verify(rng).await?;
-        let problems = self.compare().await?;
-        if problems.is_empty() && !repositories.restores(self.address, &self.newest()) {
-            self.ledger.violations.add(KNOWN, format!("the newest of {} does not, after {mishap:?}", self.owner));
+        self.compare(began).await?;
+        if rng.chance(500) {
+            self.bring_back().await?;
         }
         repositories.storage(|storage| storage.place(self.address).repair());
         self.follow_remedies(mishap).await
     }
 
+    /// Puts the lost snapshots back, which must restore unless the operator has given them up.
+    async fn bring_back(&self) -> Result<(), BoxError> {
+        let repositories = self.ledger.repositories();
+        let lost = repositories.storage(|storage| std::mem::take(&mut storage.place(self.address).files.lost));
+        for (key, backup) in lost {
+            let id = backup.snapshot.short_id();
+            if repositories.is_promised(&id) {
+                repositories.storage(|storage| storage.place(self.address).files.backups.insert(key, backup));
+                if !repositories.restores(self.address, &id) {
+                    self.ledger.violations.add(REMEDY, format!("{id} is back, and its data is gone"));
+                }
+                self.maintain(MaintenanceMode::Routine).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Stops a maintenance at any point. What it has verified by then must restore.
     async fn interrupt_maintenance(&self, rng: &mut RngStream) -> Result<(), BoxError> {
         let mode = *rng.pick(&[MaintenanceMode::ReadAll, MaintenanceMode::Repair, MaintenanceMode::DeleteDamaged]);
+        if mode == MaintenanceMode::DeleteDamaged {
+            self.ledger.repositories().begin_pardon(self.address);
+        }
         let id = self.client.maintain_repository(self.request(mode)).await?;
         self.client.pause(Duration::from_millis(rng.range(0, 5_000))).await;
         self.client.stop_task(id).await?;
         let began = await_end(self.client, id).await?.submitted_at_ms;
+        self.ledger.repositories().end_pardon(self.address, true);
         let list = await_end(self.client, self.client.run_backup(request(self.owner, BackupVerb::List)).await?).await?;
         let state = work(&list).and_then(|work| work.maintenance.clone()).unwrap_or_default();
         let broken = self.ledger.repositories().broken(self.address);
@@ -193,20 +239,36 @@ impl Audit<'_> {
             if !self.run(RunBackup { accepts_repository: true, ..request(self.owner, BackupVerb::Store) }).await? {
                 self.ledger.violations.add(REMEDY, format!("a new repository is not accepted after {mishap:?}"));
             }
+            self.ledger.repositories().end_pardon(self.address, true);
         }
         Ok(())
     }
 
-    /// The instance has had only one volume with backups, so a restore that succeeds must have taken the newest.
-    async fn expect_no_older_restore(&self) -> Result<(), BoxError> {
-        let rehearsal = format!("{}/1", job_of(self.owner));
-        let newest = self.newest();
-        let has_restored =
-            self.run(RunBackup { source: self.owner.into(), ..request(&rehearsal, BackupVerb::Restore) }).await?;
-        if has_restored && !self.ledger.repositories().restores(self.address, &newest) {
+    /// Restores the last backup up to a time as another instance, and returns whether that has succeeded.
+    async fn rehearse(&self, until_ms: u64) -> Result<bool, BoxError> {
+        let rehearsal = request(&format!("{}/1", job_of(self.owner)), BackupVerb::Restore);
+        self.run(RunBackup { source: self.owner.into(), until_ms, ..rehearsal }).await
+    }
+
+    /// A restore that succeeds must have taken the backup that was meant. One that meets wrong data raises a problem.
+    async fn expect_no_older_restore(&self, mishap: Mishap, rng: &mut RngStream) -> Result<(), BoxError> {
+        let repositories = self.ledger.repositories();
+        let mut all = repositories.backups_of(self.owner);
+        all.retain(|backup| repositories.is_promised(&backup.snapshot.short_id()));
+        let (meant, until_ms) = match rng.pick(&all) {
+            any if rng.chance(600) => (any.snapshot.short_id(), any.captured.0),
+            _ => (self.newest(), 0),
+        };
+        let has_restored = self.rehearse(until_ms).await?;
+        if repositories.restores(self.address, &meant) {
+            return Ok(());
+        }
+        if has_restored {
             self.ledger
                 .violations
-                .add("a restore takes no older backup in silence", format!("{newest} does not restore"));
+                .add("a restore takes no older backup in silence", format!("{meant} does not restore"));
+        } else if [Mishap::PackRots, Mishap::IndexRots].contains(&mishap) && self.problems().await?.is_empty() {
+            self.ledger.violations.add("damage that a restore meets is a problem", format!("after {mishap:?}"));
         }
         Ok(())
     }
@@ -217,15 +279,14 @@ impl Audit<'_> {
         let mut problems = self.problems().await?;
         for _ in 0..REMEDIES_MAX {
             let Some(text) = problems.last() else { break };
-            repositories.storage(|storage| {
-                let files = &mut storage.place(self.address).files;
-                files.backups.retain(|id, _| !text.contains(&format!("snapshots/{}", hex(*id))));
-                files.packs.retain(|id, _| !text.contains(&format!("/{}", hex(*id))));
-            });
+            repositories.storage(|storage| storage.follow_by_hand(self.address, text));
             if text.contains("cairn volume backup") || text.contains("Take one") {
                 self.back_up().await?;
             }
-            if text.contains("--delete-damaged") {
+            if text.contains("--forget-missing") {
+                let request = self.request(MaintenanceMode::Routine);
+                self.maintain_with(MaintainRepository { forgets_missing: true, ..request }).await?;
+            } else if text.contains("--delete-damaged") {
                 self.maintain(MaintenanceMode::DeleteDamaged).await?;
             } else if text.contains("--repair") {
                 self.maintain(MaintenanceMode::Repair).await?;

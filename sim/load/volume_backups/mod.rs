@@ -13,7 +13,7 @@ use cairn_model::io::{BoxError, RngStream};
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{
     BackupPolicy, BackupRetention, BackupVerb, Capture, DecideCopy, EnvVar, JobSpec, JobStep, MaintainRepository,
-    RunBackup, Service, Task, TaskOptions, TaskPhase, TaskSpec, Update, VolumeOrder, volume_order,
+    MaintenanceMode, RunBackup, Service, Task, TaskOptions, TaskPhase, TaskSpec, Update, VolumeOrder, volume_order,
 };
 use cairn_model::rules::{backup, format, task};
 use cairn_sdk::client::{Client, ClientError};
@@ -59,6 +59,7 @@ enum Verb {
     StoreVault,
     Maintain,
     Accept,
+    Prune,
     /// Looks whether a backup has been stored.
     Look,
     /// The operator's own restic uses the repository for a while.
@@ -72,9 +73,14 @@ const VERBS: &[Verb] = {
     use self::Verb::*;
     &[
         Put, Put, Put, Stop, Store, Store, Store, Store, Store, Store, List, Restore, Restore, Rehearse, GoBack, Move,
-        Book, Book, Book, Audit, PutVault, StoreVault, StoreVault, Maintain, Maintain, Maintain, Accept, Look, Look,
-        OwnRestic, Trouble, Trouble, Damage, EndTrouble, EndTrouble,
+        Book, Book, Book, Audit, PutVault, StoreVault, StoreVault, Maintain, Maintain, Maintain, Accept, Prune, Look,
+        Look, OwnRestic, Trouble, Trouble, Damage, EndTrouble, EndTrouble,
     ]
+};
+
+pub(super) const MODES: &[MaintenanceMode] = {
+    use MaintenanceMode::*;
+    &[Routine, Routine, Routine, ReadAll, Repair, DeleteDamaged]
 };
 
 pub(crate) struct VolumeBackups;
@@ -209,9 +215,19 @@ async fn perform(
         Verb::PutVault => client.put_job(bank(VAULT, "", Some(policy(address))), None).await.map(drop),
         Verb::StoreVault => client.run_backup(request(&format!("{VAULT}/0"), BackupVerb::Store)).await.map(drop),
         Verb::Maintain => {
-            let mode = *rng.pick(&[0, 0, 0, 1, 2, 3]);
-            client.maintain_repository(MaintainRepository { owner, mode }).await.map(drop)
+            let (mode, forgets_missing) = (*rng.pick(MODES), rng.chance(150));
+            let gives_up = forgets_missing || mode == MaintenanceMode::DeleteDamaged;
+            if gives_up {
+                repositories.begin_pardon(address);
+            }
+            let id =
+                client.maintain_repository(MaintainRepository { owner, mode: mode.into(), forgets_missing }).await?;
+            if gives_up && await_end(client, id).await.is_ok() {
+                repositories.end_pardon(address, false);
+            }
+            Ok(())
         }
+        Verb::Prune => client.free_caches(rng.range(1, 6)).await.map(drop),
         Verb::Accept if rng.chance(700) => Ok(()),
         Verb::Accept => {
             repositories.note_accepted(address);
@@ -222,14 +238,15 @@ async fn perform(
         }
         Verb::Look => {
             let status = client.get_volume(&owner).await?.and_then(|volume| volume.backup).unwrap_or_default();
-            if status.stored.is_some() {
+            if let Some(stored) = status.stored {
+                repositories.note_reported(&stored.id);
                 repositories.note_known(address);
             }
             Ok(())
         }
         Verb::OwnRestic => {
             let process = repositories.storage(|storage| storage.lock_as_operator(address));
-            let maintained = client.maintain_repository(MaintainRepository { owner, mode: 0 }).await;
+            let maintained = client.maintain_repository(MaintainRepository { owner, ..Default::default() }).await;
             client.pause(Duration::from_millis(rng.range(0, 6_000))).await;
             repositories.storage(|storage| storage.unlock_as_operator(address, &process));
             maintained.map(drop)
@@ -274,7 +291,7 @@ async fn exercise(
     if has_maintenance && number == 0 {
         audit::of_bank(client, ledger, address).await?;
     }
-    clean_up(client).await?;
+    clean_up(client, ledger).await?;
     let name = format!("{BANK}-try{number}");
     let owner = format!("{name}/0");
     let address = &format!("{}{name}", rng.pick(&["/", "s3:backups/"]));
@@ -312,12 +329,18 @@ async fn exercise(
     if has_maintenance {
         audit::Audit { client, ledger, address, owner: &owner }.with_mishap(rng).await?;
     }
-    clean_up(client).await
+    clean_up(client, ledger).await
 }
 
 async fn finish(client: &Client, request: RunBackup) -> Result<Task, BoxError> {
     let task = await_end(client, client.run_backup(request).await?).await?;
     if task.phase() == TaskPhase::Succeeded { Ok(task) } else { Err(format!("{task:?}").into()) }
+}
+
+fn note_reported(task: &Task, ledger: &Ledger) {
+    if let Some(stored) = task.backup_report.as_ref().and_then(|report| report.stored.as_ref()) {
+        ledger.repositories().note_reported(&stored.id);
+    }
 }
 
 async fn await_end(client: &Client, id: TaskId) -> Result<Task, BoxError> {
@@ -336,12 +359,12 @@ async fn await_end(client: &Client, id: TaskId) -> Result<Task, BoxError> {
 }
 
 /// Removes the jobs, tasks, volumes and copies of this load.
-async fn clean_up(client: &Client) -> Result<(), BoxError> {
+async fn clean_up(client: &Client, ledger: &Ledger) -> Result<(), BoxError> {
     let jobs = client.list_jobs("").await?.jobs.into_iter().filter_map(|summary| summary.job);
     for job in jobs.filter(|job| job.name.starts_with(BANK) || [CLERK, AUDITOR].contains(&&*job.name)) {
         remove(client, &[&job.name]).await?;
     }
-    stop_tasks(client).await?;
+    stop_tasks(client, ledger).await?;
     let all = client.list_volumes().await?;
     for volume in all.volumes.iter().filter(|volume| volume.job.starts_with(BANK) && !volume.is_deleted) {
         client.delete_volume(&volume.name, true).await?;
@@ -353,14 +376,15 @@ async fn clean_up(client: &Client) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Stops the tasks that run restic, and waits for their ends.
-async fn stop_tasks(client: &Client) -> Result<(), BoxError> {
+/// Stops the tasks that run restic, and waits for their ends. Notes which have reported a backup.
+async fn stop_tasks(client: &Client, ledger: &Ledger) -> Result<(), BoxError> {
     let mut after = TaskId(0);
     while let page = client.list_tasks(after).await?.tasks
         && !page.is_empty()
     {
         for found in page {
             after.0 = found.id;
+            note_reported(&found, ledger);
             if backup::work(&found).is_some() && !task::is_ended(&found) {
                 client.stop_task(after).await?;
                 await_end(client, after).await?;

@@ -1,7 +1,6 @@
 //! The options of scheduled backups, and their threads.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use age::x25519::Recipient;
@@ -15,12 +14,13 @@ use cairn_model::io::{Spawn, Worker, own};
 use cairn_model::rules::repository::address;
 use cairn_node::Node;
 use cairn_node::backups::Schedule;
+use cairn_node::backups::repository::{InRepository, Upkeep};
 use clap::Args;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::config::Config;
-use crate::cli::snapshot::{Directory, InRepository, KnownRepository};
+use crate::cli::snapshot::{Directory, ResticStorage};
 
 /// A file's name has whole seconds.
 const EVERY: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 24 * 3_600);
@@ -134,55 +134,45 @@ impl Plan {
         }
         let schedule = Schedule::new(node, every, keep)?;
         let interrupts = [Interrupt::default(), Interrupt::default()];
-        let (upkeep_running, upkeep_ended) = oneshot::channel();
-        let target = match destination {
+        let loops = match destination {
             Destination::Directory(dir) => {
-                Target::Directory(Directory { dir, recipients, with_blobs, data_dir: data_dir.into(), floor })
+                let directory = Directory { dir, recipients, with_blobs, data_dir: data_dir.into(), floor };
+                vec![("backups", Loop::Directory(schedule, directory))]
             }
             Destination::Repository(repository) => {
-                let known = KnownRepository::new(repository, data_dir, schedule.board(), schedule.prefix(), keep);
-                let upkeep = Upkeep { interrupt: interrupts[1].clone(), _running: upkeep_running };
-                own(spawn, "backup upkeep", upkeep, 1).try_send(known.clone()).ok()?;
-                Target::Repository(InRepository {
-                    known,
-                    interrupt: interrupts[0].clone(),
-                    recipients,
+                let storage = |interrupt| ResticStorage {
+                    repository: repository.clone(),
+                    interrupt,
+                    recipients: recipients.clone(),
                     data_dir: data_dir.into(),
                     floor,
-                    listing: Default::default(),
-                })
+                };
+                let (archive, upkeep) = InRepository::new(&schedule, interrupts.clone().map(storage));
+                vec![("backups", Loop::Repository(schedule, archive)), ("backup upkeep", Loop::Upkeep(upkeep))]
             }
         };
-        let (stop, stopping) = oneshot::channel();
-        let (_running, ended) = oneshot::channel();
-        let thread = own(spawn, "backups", Thread { runtime: Handle::current(), stopping, _running }, 1);
-        thread.try_send((schedule, target)).ok()?;
+        let (mut stops, mut ends) = (Vec::new(), Vec::new());
+        for (name, job) in loops {
+            let (stop, stopping) = oneshot::channel();
+            let (_running, ended) = oneshot::channel();
+            own(spawn, name, Thread { runtime: Handle::current(), stopping, _running }, 1).try_send(job).ok()?;
+            stops.push(stop);
+            ends.push(ended);
+        }
         Some(async move {
-            drop(stop);
+            drop(stops);
             // restic removes its lock when it is interrupted.
             interrupts.iter().for_each(Interrupt::stop);
-            let _ = futures_util::future::join(ended, upkeep_ended).await;
+            futures_util::future::join_all(ends).await;
         })
     }
 }
 
-/// The thread that maintains the repository.
-struct Upkeep {
-    interrupt: Interrupt,
-    _running: oneshot::Sender<()>,
-}
-
-impl Worker for Upkeep {
-    type Job = Arc<KnownRepository>;
-
-    fn run(&mut self, jobs: &mut Vec<Self::Job>) {
-        jobs.drain(..).for_each(|known| known.maintain_until_stopped(&self.interrupt));
-    }
-}
-
-enum Target {
-    Directory(Directory),
-    Repository(InRepository),
+/// These block, so each has a thread.
+enum Loop {
+    Directory(Schedule, Directory),
+    Repository(Schedule, InRepository<ResticStorage>),
+    Upkeep(Upkeep<ResticStorage>),
 }
 
 struct Thread {
@@ -192,14 +182,15 @@ struct Thread {
 }
 
 impl Worker for Thread {
-    type Job = (Schedule, Target);
+    type Job = Loop;
 
     fn run(&mut self, jobs: &mut Vec<Self::Job>) {
-        for (schedule, target) in jobs.drain(..) {
+        for job in jobs.drain(..) {
             let run = async {
-                match target {
-                    Target::Directory(directory) => schedule.run(directory).await,
-                    Target::Repository(repository) => schedule.run(repository).await,
+                match job {
+                    Loop::Directory(schedule, directory) => schedule.run(directory).await,
+                    Loop::Repository(schedule, archive) => schedule.run(archive).await,
+                    Loop::Upkeep(upkeep) => upkeep.run().await,
                 }
             };
             self.runtime.block_on(futures_util::future::select(&mut self.stopping, Box::pin(run)));

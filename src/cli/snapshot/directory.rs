@@ -25,7 +25,7 @@ pub(crate) struct Directory {
 }
 
 impl Archive for Directory {
-    fn list(&self, prefix: &str) -> Result<Vec<String>, Fault> {
+    async fn list(&self, prefix: &str) -> Result<Vec<String>, Fault> {
         user_files::finished(&self.dir, prefix).context(|| "read backup_dir".into())
     }
 

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use age::x25519::Identity;
 use cairn_cli::units::{past_time, time_text};
-use cairn_cli::{Output, output, tell};
+use cairn_cli::{Output, tell};
 use cairn_drivers::FreshDir;
-use cairn_drivers::storage::repository::{self, Repository, TAG};
+use cairn_drivers::storage::repository::{self, Repository};
 use cairn_drivers::storage::restic::{self, Program, failure};
 use cairn_drivers::storage::user_files::NewFile;
 use cairn_drivers::storage::{bundle, encrypted};
@@ -15,7 +15,8 @@ use cairn_model::error::{Context, Fault};
 use cairn_model::io::restic::Snapshot;
 use cairn_model::limits::FILE_PIECE_BYTES;
 use cairn_model::proto::v1::ExpectedRepository;
-use cairn_worker::repository::{Listing, Session};
+use cairn_node::backups::choice::{Chosen, Wanted};
+use cairn_worker::repository::Session;
 use clap::Args;
 
 use super::file::BackupFile;
@@ -54,13 +55,18 @@ impl Download {
         drop(BackupFile::create(&self.file, &[])?);
         let scratch = FreshDir::at(self.file.with_added_extension("download.part"))?;
         let repository = Repository { address: self.from.clone(), env_file: self.env_file.clone() };
-        let program = repository.program(&scratch.path().join("cache"), None).context(|| "list the backups".into())?;
+        let program = repository.program(&scratch.path().join("cache")).context(|| "list the backups".into())?;
         let mut session = Session::new(&program);
         let list = async {
             session.open_to_read(&ExpectedRepository::default()).await?;
             session.list().await
         };
-        let snapshot = self.choose(restic::run(list).context(|| "list the backups".into())?)?;
+        let wanted = Wanted { until_ms: self.at, id: self.backup.clone(), cluster: self.cluster.clone() };
+        let Chosen { snapshot, lost } =
+            wanted.choose(&restic::run(list).context(|| "list the backups".into())?, time_text)?;
+        if let Some((id, at_ms)) = lost {
+            tell!("warning: the backup {id} of {} is gone, so this takes an older one", time_text(at_ms));
+        }
         tell!("downloading the backup of {}", time_text(snapshot.at_ms));
 
         let download =
@@ -104,42 +110,6 @@ impl Download {
         };
         repository::read(program, &snapshot.id, locks, &mut add)?;
         Ok(backup)
-    }
-
-    /// The newest backup. A new, empty cluster may have written to the repository too, so that choice is the operator's.
-    fn choose(&self, listing: Listing) -> Result<Snapshot, Fault> {
-        let doubt = listing.doubt();
-        let mut all = listing.snapshots;
-        all.retain(|it| it.has_tag(TAG) && self.backup.as_ref().is_none_or(|id| it.id.starts_with(&id.to_lowercase())));
-        if let (Some(id), 2..) = (&self.backup, all.len()) {
-            return Err(Fault::new(format!("{} backups have an id that begins with {id}", all.len())));
-        }
-        let cluster = |snapshot: &Snapshot| snapshot.tag("name").split('-').nth(1).unwrap_or_default().to_owned();
-        all.retain(|it| {
-            self.at.is_none_or(|at| it.at_ms <= at) && self.cluster.as_ref().is_none_or(|id| cluster(it) == *id)
-        });
-        // A restored cluster inherits the first half of its id.
-        let newest: std::collections::BTreeMap<_, _> =
-            all.iter().map(|it| (format!("{:.8}", cluster(it)), it)).collect();
-        if newest.len() > 1 {
-            let each =
-                Vec::from_iter(newest.values().map(|it| format!("{} (last at {})", cluster(it), time_text(it.at_ms))));
-            let each = output::printable(each.join(", ").as_bytes());
-            return Err(Fault::new(format!(
-                "the repository has backups of several clusters; give --cluster one of {each}"
-            )));
-        }
-        match (all.pop(), doubt) {
-            (Some(newest), Some(doubt)) if self.backup.is_none() => Err(Fault::new(format!(
-                "{doubt}, and may be a newer backup. To take that of {}, give --backup {}",
-                time_text(newest.at_ms),
-                newest.short_id()
-            ))),
-            (Some(newest), _) => Ok(newest),
-            (None, _) => Err(Fault::new(
-                "the repository has no such backup of a cluster; see: restic snapshots --tag cairn-cluster",
-            )),
-        }
     }
 }
 

@@ -6,7 +6,6 @@ mod download;
 mod file;
 mod offline;
 mod restic;
-mod upkeep;
 
 use std::io::{Cursor, Read, Seek};
 use std::path::{Path, PathBuf};
@@ -29,8 +28,7 @@ use serde_json::json;
 
 pub(crate) use self::directory::Directory;
 use self::file::{BackupFile, Encryption};
-pub(crate) use self::restic::InRepository;
-pub(crate) use self::upkeep::KnownRepository;
+pub(crate) use self::restic::ResticStorage;
 use crate::os;
 
 /// Bytes between two progress reports.

@@ -1,4 +1,4 @@
-//! A server's scheduled backups in a restic repository. A backup has these files:
+//! The real restic and the real files for [`cairn_node::backups::repository`]. A backup has these files:
 //!
 //! ```text
 //!   0-state.age        the state, as `cairn snapshot save --encrypt-to` writes it
@@ -8,108 +8,80 @@
 //!
 //! The blobs are outside age, whose output differs each time, so that restic stores each once.
 
-use std::cell::RefCell;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use age::x25519::Recipient;
 use cairn_cli::Failure;
 use cairn_drivers::FreshDir;
-use cairn_drivers::storage::repository::{self, TAG};
-use cairn_drivers::storage::restic::{self, Interrupt};
+use cairn_drivers::storage::repository::{self, Repository};
+use cairn_drivers::storage::restic::{Interrupt, Program};
 use cairn_drivers::storage::user_files::{self, NewFile};
 use cairn_model::error::{Context, Fault};
-use cairn_node::backups::{Archive, MAINTAIN_COMMAND};
+use cairn_model::io::restic;
+use cairn_node::backups::repository::{Listener, Storage};
 use cairn_sdk::client::Client;
-use cairn_worker::repository::Session;
 
 use super::blobs;
 use super::directory::SCRATCH;
 use super::file::BackupFile;
-use super::upkeep::KnownRepository;
 
 pub(super) const STATE: &str = "0-state.age";
 pub(super) const BLOB: &str = "blob-";
 pub(super) const MISSING: &str = "missing-";
-/// The end of the name of a backup that lacks a blob.
-pub(super) const INCOMPLETE: &str = "incomplete";
-/// How many of the schedule's looks, at most a minute apart, share one listing of the repository.
-const LOOKS_PER_LISTING: u32 = 30;
+/// In the data directory: restic's cache, and the copies that a repair makes of damaged files.
+const CACHE: &str = "backup.cache";
+const SALVAGE: &str = "backup.salvage";
+/// In the scratch directory: the files of the backup.
+const FILES: &str = "files";
 
-pub(crate) struct InRepository {
-    pub(crate) known: Arc<KnownRepository>,
+pub(crate) struct ResticStorage {
+    pub(crate) repository: Repository,
     pub(crate) interrupt: Interrupt,
     pub(crate) recipients: Vec<Recipient>,
     pub(crate) data_dir: PathBuf,
     /// The free bytes below which the node refuses writes.
     pub(crate) floor: u64,
-    pub(crate) listing: RefCell<Listing>,
 }
 
-/// The names of the backups in the repository, as last listed.
-#[derive(Default)]
-pub(crate) struct Listing {
-    names: Vec<String>,
-    /// For how many more looks it serves.
-    looks: u32,
-    /// The id of the repository that it is of. An operator may accept another.
-    of: String,
-}
+impl Storage for ResticStorage {
+    type Restic = Program<'static>;
+    /// The scratch directory, and the one in it.
+    type Files = [FreshDir; 2];
 
-impl Archive for InRepository {
-    fn list(&self, prefix: &str) -> Result<Vec<String>, Fault> {
-        let listing = &mut *self.listing.borrow_mut();
-        if listing.looks == 0 || listing.of != self.known.id() {
-            let list = async {
-                let program = self.known.program(&self.interrupt, None)?;
-                let mut session = Session::new(&program);
-                self.known.open(&mut session, false).await?;
-                session.list().await
-            };
-            let snapshots = restic::run(list).context(|| "read backup_to".into())?.snapshots;
-            let names = snapshots.iter().filter(|it| it.has_tag(TAG)).map(|it| it.tag("name").to_owned()).collect();
-            *listing = Listing { names, looks: LOOKS_PER_LISTING, of: self.known.id() };
-        }
-        listing.looks -= 1;
-        Ok(listing.names.iter().filter(|name| name.starts_with(prefix)).cloned().collect())
+    fn address(&self) -> &str {
+        &self.repository.address
     }
 
-    async fn save(&self, client: &Client, name: &str) -> Result<(), Fault> {
+    fn restic(&self, Listener { say, publish }: Listener) -> restic::Result<Self::Restic> {
+        let (scratch, interrupt) = (Some(self.data_dir.join(SALVAGE)), self.interrupt.clone());
+        Ok(Program { say, publish, scratch, interrupt, ..self.repository.program(&self.data_dir.join(CACHE))? })
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.interrupt.is_stopped()
+    }
+
+    async fn collect(&self, client: &Client) -> Result<(Self::Files, u64), Fault> {
         let scratch = FreshDir::at(self.data_dir.join(SCRATCH))?;
-        let files = FreshDir::at(scratch.path().join("files"))?;
-        let missing =
-            self.collect(client, scratch.path(), files.path()).await.map_err(|it| Fault::new(it.to_string()))?;
-        // An incomplete backup is worth keeping, but must not displace those that still have its blobs.
-        let incomplete = format!("{}-{INCOMPLETE}", name.rsplit_once('-').unwrap_or_default().0);
-        let name = if missing == 0 { name } else { &incomplete };
-        self.listing.borrow_mut().looks = 0;
-        let store = async {
-            let mut program = self.known.program(&self.interrupt, Some(files.path()))?;
-            let board = self.known.board.clone();
-            program.publish = Box::new(move |report| board.with(|it| it.waits_for.clone_from(&report.waits_for)));
-            let mut session = Session::new(&program);
-            self.known.open(&mut session, false).await?;
-            let stored = session.with_shared_lock(|| std::future::ready(repository::store(&program, name))).await;
-            stored.map_err(|error| session.explain_damage(error, MAINTAIN_COMMAND))
-        };
-        restic::run(store).context(|| "write to backup_to".into())?;
-        if missing > 0 {
-            return Err(Fault::new(format!(
-                "the backup lacks {missing} of its blobs; run their jobs from their files"
-            )));
-        }
-        Ok(())
+        let files = FreshDir::at(scratch.path().join(FILES))?;
+        let written = self.write_files(client, scratch.path(), files.path()).await;
+        Ok(([scratch, files], written.map_err(|failure| Fault::new(failure.to_string()))?))
     }
 
-    fn expire(&self, names: &[String]) {
-        let is_incomplete = |name: &&String| *name == &format!("{}{INCOMPLETE}", self.known.prefix);
-        self.known.note_expired(names.len() + self.listing.borrow().names.iter().filter(is_incomplete).count());
+    async fn upload(
+        &self,
+        restic: &Self::Restic,
+        [_, files]: &Self::Files,
+        host: &str,
+        tags: &[String],
+    ) -> restic::Result<String> {
+        repository::store(restic, files.path(), host, tags)
     }
 }
 
-impl InRepository {
+impl ResticStorage {
     /// Writes a backup's files into `dir`, and returns how many blobs are missing.
-    async fn collect(&self, client: &Client, scratch: &Path, dir: &Path) -> Result<u64, Failure> {
+    async fn write_files(&self, client: &Client, scratch: &Path, dir: &Path) -> Result<u64, Failure> {
         let what = || "prepare the backup".to_owned();
         let path = dir.join(STATE);
         let mut state = BackupFile::create(&path, &self.recipients)?;

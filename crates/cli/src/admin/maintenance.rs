@@ -5,6 +5,7 @@ use std::time::Duration;
 use cairn_model::limits::DATA_SHARES;
 use cairn_model::proto::v1::{BackupSchedule, MaintainBackups, Maintenance, MaintenanceMode, Member};
 use cairn_model::rules::member::is_server;
+use cairn_model::rules::repository::catalog::describe_missing;
 use cairn_sdk::client::Client;
 use clap::Args;
 use serde_json::json;
@@ -16,17 +17,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// How much a maintenance does.
 #[derive(Args)]
-#[group(multiple = false)]
 pub struct Depth {
     /// Read all stored data, and not only the share that is due
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["repair", "delete_damaged"])]
     read_all: bool,
     /// Read all, and take damaged data out, so that the next backup is whole; this deletes no backup
-    #[arg(long)]
+    #[arg(long, conflicts_with = "delete_damaged")]
     repair: bool,
     /// Repair, then read each backup, and delete those that cannot be restored
     #[arg(long)]
     delete_damaged: bool,
+    /// Give up the backups that are gone from the repository, as after your own `restic forget`
+    #[arg(long)]
+    pub(crate) forget_missing: bool,
 }
 
 impl Depth {
@@ -74,7 +77,7 @@ impl MaintainServers {
     /// Has each server maintain the repository of its scheduled backups, one after the other.
     ///
     /// # Errors
-    /// A repository is damaged, or a maintenance has failed.
+    /// A repository is damaged or has lost a backup, or a maintenance has failed.
     pub async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
         let members = client.status().await?.members.into_iter().filter_map(|row| row.member);
@@ -124,6 +127,7 @@ impl MaintainServers {
             id: cairn_sys::client_io(None)?.rng.stream("maintenance").bits().max(1),
             mode: self.depth.mode().into(),
             accepts_repository: self.new_repository,
+            forgets_missing: self.depth.forget_missing,
         };
         let mut seen = None;
         loop {
@@ -135,11 +139,16 @@ impl MaintainServers {
             seen = Some(schedule.line_count);
             if schedule.finished != request.id {
                 client.pause(POLL_INTERVAL).await;
-            } else if schedule.finished_error.is_empty() {
-                return Ok(Some(schedule));
-            } else {
+                continue;
+            }
+            if !schedule.finished_error.is_empty() {
                 return Err(Failure::Refused(schedule.finished_error));
             }
+            if let Some(missing) = schedule.maintenance.as_ref().and_then(|state| state.missing.as_ref()) {
+                let text = describe_missing(missing, "cairn snapshot maintain");
+                return Err(Failure::Refused(format!("the repository {text}")));
+            }
+            return Ok(Some(schedule));
         }
     }
 }

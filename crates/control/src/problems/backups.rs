@@ -25,12 +25,6 @@ pub(super) fn of_job(rows: &View, job: &Job, spec: &JobSpec, now: WallTime) -> R
     for volume in volume::of_job(rows, job)? {
         let owner = volume.owner();
         let status = status(&volume);
-        if let Some(stored) = status.stored.as_ref().filter(|stored| stored.is_missing) {
-            return Ok(Some(format!(
-                "has lost the newest backup of {owner}: its repository lacks {}. To take another: cairn volume backup {owner}",
-                stored.id
-            )));
-        }
         if !is_covered(rows, job, spec, &volume)? {
             continue;
         }

@@ -58,6 +58,8 @@ const DEADLINE: &str = "deadline";
 const STOP: &str = "stop";
 const EXIT: &str = "exit.json";
 const BACKUP_REPORT: &str = "backup.json";
+/// From the node: the number of the last such report that the cluster has.
+const BACKUP_RECORDED: &str = "backup.recorded";
 /// Reserves space for [`EXIT`] on a disk that fills up.
 const SPARE: &str = "spare";
 
@@ -270,6 +272,18 @@ pub(crate) fn write_backup_report(dir: &Path, report: &cairn_model::proto::v1::B
 /// `None` until the attempt has written one.
 pub(crate) fn read_backup_report(dir: &Path) -> Option<cairn_model::proto::v1::BackupReport> {
     serde_json::from_slice(&fs::read(dir.join(BACKUP_REPORT)).ok()?).ok()
+}
+
+pub(crate) fn confirm_backup_report(dir: &Path, number: u64) -> io::Result<()> {
+    if recorded_backup_report(dir) == number {
+        return Ok(());
+    }
+    crate::storage::atomic::replace(dir, BACKUP_RECORDED, number.to_string().as_bytes(), false)
+}
+
+/// 0 until the node has confirmed one.
+pub(crate) fn recorded_backup_report(dir: &Path) -> u64 {
+    fs::read_to_string(dir.join(BACKUP_RECORDED)).ok().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]

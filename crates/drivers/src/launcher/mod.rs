@@ -532,6 +532,10 @@ impl Launcher for Shims {
         attempt::read_backup_report(&self.dir_of(token))
     }
 
+    fn confirm_backup_report(&self, token: Token, number: u64) -> io::Result<()> {
+        attempt::confirm_backup_report(&self.dir_of(token), number)
+    }
+
     fn type_keys(&self, token: Token, keys: &[u8]) -> io::Result<()> {
         // Opening a pipe without a reader must not block.
         let fifo =

@@ -31,6 +31,12 @@ enum Command {
     /// Run a step between a shim and runc; started by a shim
     #[command(subcommand)]
     ShimContainer(Stage),
+    /// Execute a command under a random host name; started for restic
+    ShimRenameHost {
+        /// Command and arguments
+        #[arg(last = true, required = true)]
+        command: Vec<String>,
+    },
     /// Print the hash of the shim's sources
     ShimSourceHash,
 }
@@ -45,6 +51,7 @@ pub fn run() -> Option<i32> {
         Ok(Command::Shim { dir }) => super::run(&dir),
         Ok(Command::ShimExec { dir, shim, command }) => super::become_program(&dir, shim, &command),
         Ok(Command::ShimContainer(stage)) => stage.run(),
+        Ok(Command::ShimRenameHost { command }) => crate::storage::restic::host::become_renamed(&command),
         Ok(Command::ShimSourceHash) => nix::unistd::write(std::io::stdout(), SOURCE_HASH.as_bytes()).is_err().into(),
         Err(error) => {
             let _ = error.print();

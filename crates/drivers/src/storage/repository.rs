@@ -1,5 +1,4 @@
-//! The backups of servers in a restic repository. Each is a snapshot of one flat directory, with the tags [`TAG`] and
-//! `name=NAME`; that is a stored format. restic stores a file that several snapshots have only once.
+//! A server's access to the restic repository that has its backups. Each backup is a snapshot of one flat directory.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -11,9 +10,6 @@ use cairn_model::io::restic::Result;
 use cairn_model::rules::repository::address;
 
 use super::restic::{ADDRESS_VARIABLE, Interrupt, Program, failure};
-
-/// The tag of all backups of servers.
-pub const TAG: &str = "cairn-cluster";
 
 /// A repository, and how to get access to it.
 #[derive(Clone)]
@@ -32,14 +28,13 @@ impl fmt::Debug for Repository {
     }
 }
 
-/// Stores the files of restic's working directory as one backup.
+/// Stores the files in `dir` as one backup, and returns its short id.
 ///
 /// # Errors
 /// See [`Program::backup`].
-pub fn store(restic: &Program<'_>, name: &str) -> Result<()> {
-    let host = name.rsplit_once('-').map_or(name, |(member, _)| member);
-    let arguments = ["--force", "--host", host, "--tag", &format!("{TAG},name={name}"), "."];
-    restic.backup(&arguments, &mut |_| Ok(())).map(drop)
+pub fn store(restic: &Program<'_>, dir: &Path, host: &str, tags: &[String]) -> Result<String> {
+    let arguments = ["--force", "--host", host, "--tag", &tags.join(","), "."];
+    Ok(restic.backup(&arguments, Some(dir), &mut |_| Ok(()))?.id)
 }
 
 /// Passes each file of a backup to `each`, with its name, in the order of the names.
@@ -71,15 +66,15 @@ impl Repository {
             .map_err(|why| io::Error::other(format!("{}: {why}", path.display())))
     }
 
-    /// The program for this repository, which prints its warnings. `cache` is a directory for it, and it runs in `dir`.
+    /// The program for this repository, which prints its warnings. `cache` is a directory for it.
     ///
     /// # Errors
     /// The file of variables cannot be read.
-    pub fn program<'a>(&self, cache: &Path, dir: Option<&'a Path>) -> Result<Program<'a>> {
+    pub fn program(&self, cache: &Path) -> Result<Program<'static>> {
         let variables = self.variables().map_err(failure)?;
         let launch = move |words: &[String], address: &str| {
             let mut command = Command::new(&words[0]);
-            command.args(&words[1..]).envs(variables.clone()).current_dir(dir.unwrap_or(Path::new(".")));
+            command.args(&words[1..]).envs(variables.clone());
             command.env(ADDRESS_VARIABLE, address).env_remove("RESTIC_REPOSITORY_FILE");
             command
         };
@@ -91,6 +86,7 @@ impl Repository {
             launch: Box::new(launch),
             say: Arc::new(|line| cairn_sys::terminal::stderr::tell(format_args!("{line}"))),
             publish: Box::new(|_| {}),
+            is_recorded: Box::new(|_| true),
             interrupt: Interrupt::default(),
         })
     }

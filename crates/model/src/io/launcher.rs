@@ -391,6 +391,15 @@ pub trait Launcher: Send + Sync + 'static {
         None
     }
 
+    /// Tells an attempt that runs restic that the cluster has its report with this number.
+    ///
+    /// # Errors
+    /// An I/O error.
+    #[doc(hidden)]
+    fn confirm_backup_report(&self, _token: Token, _number: u64) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Sends input to a VM's console.
     ///
     /// # Errors

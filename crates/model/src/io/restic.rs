@@ -10,8 +10,6 @@ use crate::time::WallTime;
 
 /// restic takes a lock for dead once it is this old (`staleTimeout` in its `lock.go`).
 pub const LOCK_EXPIRY: Duration = Duration::from_secs(30 * 60);
-/// A live restic replaces its lock this often, even if that lock was removed (`refreshInterval`).
-pub const LOCK_REFRESH: Duration = Duration::from_secs(5 * 60);
 
 /// Why a command has failed. The texts are restic's words, without passwords.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,8 +73,6 @@ impl Snapshot {
 /// A lock in the repository. Backups and restores take shared ones, and all that deletes takes an exclusive one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lock {
-    /// The host name of its holder.
-    pub host: String,
     /// When it was last refreshed, by its holder's clock.
     pub at: WallTime,
 }
@@ -147,8 +143,8 @@ pub trait Restic {
     /// All locks. It fails if one cannot be read.
     async fn locks(&self) -> Result<Vec<Lock>>;
 
-    /// The host name under which [`Self::unlock`] runs. `None` if it gets one that no lock can have.
-    fn unlock_host(&self) -> Option<String>;
+    /// Whether [`Self::unlock`] runs under a host name that no lock can have.
+    async fn can_hide_host(&self) -> bool;
 
     /// Removes the locks that are older than [`LOCK_EXPIRY`]. It also removes each lock with its own host name whose process
     /// it cannot signal: that of another Unix user, or of another machine with the same name.
@@ -162,6 +158,9 @@ pub trait Process {
 
     /// Replaces the report of what the procedure has done so far.
     fn publish(&self, report: &BackupReport);
+
+    /// Whether the report with this number has reached the repository's catalog.
+    fn is_recorded(&self, number: u64) -> bool;
 
     /// This machine's clock, by which restic judges the age of locks.
     fn now(&self) -> WallTime;

@@ -25,7 +25,7 @@ pub const BACKUP_READERS_MAX: usize = 64;
 /// The backups from one worker to one repository that run at once.
 pub const BACKUPS_AT_ONCE_MAX: usize = 4;
 /// Bytes of a worker's report about a task that runs restic.
-pub const BACKUP_REPORT_BYTES_MAX: usize = 16 * 1024;
+pub const BACKUP_REPORT_BYTES_MAX: usize = CATALOG_BYTES_MAX;
 
 /// Bytes of restic's words that are quoted in an error or a row.
 pub const REPOSITORY_TEXT_BYTES_MAX: usize = 400;
@@ -41,6 +41,10 @@ pub const MAINTENANCE_OVERDUE: Duration = Duration::from_secs(3 * 24 * 3_600);
 pub const MAINTENANCES_AT_ONCE_MAX: usize = 2;
 /// The volumes whose retention one maintenance applies. If a repository has more, they take turns.
 pub const MAINTAINED_VOLUMES_MAX: usize = 500;
+/// Bytes of a repository's catalog, which are about 5,000 backups. Beyond that, it forgets the oldest.
+pub const CATALOG_BYTES_MAX: usize = 128 * 1024;
+/// The backups that one maintenance adds to a catalog. With the ids of all the others, they fit into its report.
+pub const CATALOG_FOUND_MAX: usize = 200;
 /// A routine maintenance reads one of this many shares of the stored data.
 pub const DATA_SHARES: u32 = 28;
 

@@ -8,7 +8,7 @@ use cairn_server::Server;
 use tonic::Status;
 
 /// What an operator types to maintain the servers' repository, for remedies.
-pub const MAINTAIN_COMMAND: &str = "cairn snapshot maintain";
+pub(crate) const MAINTAIN_COMMAND: &str = "cairn snapshot maintain";
 /// A backup may be this late, however short its interval is.
 const LATE_MIN_MS: u64 = 60_000;
 

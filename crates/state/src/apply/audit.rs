@@ -167,7 +167,8 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             }
         },
         Kind::MaintainRepository(it) => {
-            entry("volume maintain", &it.owner, words(it.mode().as_str_name(), "MAINTENANCE_MODE_"))
+            let mode = words(it.mode().as_str_name(), "MAINTENANCE_MODE_");
+            entry("volume maintain", &it.owner, if it.forgets_missing { mode + ", forget missing" } else { mode })
         }
         Kind::ChangeRestore(it) if it.verb() != v1::change_restore::Verb::Finish => {
             entry(&format!("restore {}", words(it.verb().as_str_name(), "VERB_")), &it.owner, "")

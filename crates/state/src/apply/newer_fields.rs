@@ -126,7 +126,7 @@ fn drop_format_10(command: &mut v1::Command) {
     let of_options = |options: &mut v1::TaskOptions| {
         if let Some(it) = &mut options.backup {
             (it.expected, it.accepts_repository, it.maintenance, it.newest) = Default::default();
-            (it.mode, it.shares, it.volumes) = Default::default();
+            (it.mode, it.shares, it.volumes, it.backups) = Default::default();
         }
     };
     match &mut command.kind {

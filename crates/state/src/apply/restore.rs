@@ -77,6 +77,9 @@ pub(crate) fn on_restored(
         guards::on_restored(head, rows)?;
         head.set_hold(if options.holds { RestoreHold::Held } else { RestoreHold::None });
     }
+    if head.format >= format::REPOSITORIES {
+        super::volume::catalogs::on_restored(rows)?;
+    }
     Ok(record)
 }
 

@@ -49,6 +49,7 @@ pub fn decodes(table: Table, key: &[u8], value: &[u8]) -> bool {
         Table::Inventories => any_of!(INVENTORIES),
         Table::VolumeWork => any_of!(VOLUME_WORK),
         Table::Repositories => any_of!(REPOSITORIES),
+        Table::Catalogs => any_of!(CATALOGS),
         Table::Workflows => any_of!(WORKFLOWS),
         Table::RunIndexes => any_of!(
             STUCK_RUNS,

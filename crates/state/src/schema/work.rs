@@ -2,8 +2,8 @@
 
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::proto::v1::{
-    Event, FormerWork, Inventory, Job, JobRun, JobVersion, Network, OnceRow, Repository, RestoreRecord, Task, Volume,
-    VolumeWork, Worker,
+    Catalog, Event, FormerWork, Inventory, Job, JobRun, JobVersion, Network, OnceRow, Repository, RestoreRecord, Task,
+    Volume, VolumeWork, Worker,
 };
 use cairn_model::table::Table;
 
@@ -53,6 +53,8 @@ pub const INVENTORIES: TableOf<NodeId, Proto<Inventory>> = TableOf::new(Table::I
 pub(crate) const VOLUME_WORK: TableOf<NodeId, Proto<VolumeWork>> = TableOf::new(Table::VolumeWork);
 /// The repositories in which volumes have backups.
 pub(crate) const REPOSITORIES: TableOf<RepositoryKey, Proto<Repository>> = TableOf::new(Table::Repositories);
+/// The backups that each of those must have.
+pub(crate) const CATALOGS: TableOf<CatalogKey, Proto<Catalog>> = TableOf::new(Table::Catalogs);
 /// Networks by name.
 pub(crate) const NETWORKS: TableOf<&str, Proto<Network>> = TableOf::new(Table::Networks);
 
@@ -79,6 +81,11 @@ key! {
 key! {
     /// The hash of a repository's address, and the worker if that is a path.
     struct RepositoryKey<'a> { namespace: &'a str, key: u64, worker: u64 }
+}
+
+key! {
+    /// The id of a repository, which may have several addresses.
+    struct CatalogKey<'a> { namespace: &'a str, id: &'a str }
 }
 
 key! {

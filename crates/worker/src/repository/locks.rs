@@ -2,13 +2,14 @@
 //!
 //! `restic unlock` cannot choose a lock. It removes all that have expired, and all that have its own host name and a process
 //! that it cannot signal. The second test also matches the live lock of another Unix user, or of another machine with the
-//! same name, after which a prune would delete the data of that client's backup. So Cairn relies on the first test alone.
+//! same name, after which a prune would delete the data of that client's backup. So Cairn runs it only under a
+//! host name that no lock has. A look at the locks beforehand would not do: a client may take one just after it.
 
 use std::future::Future;
 use std::time::Duration;
 
 use cairn_model::backoff::Backoff;
-use cairn_model::io::restic::{Error, LOCK_EXPIRY, LOCK_REFRESH, Lock, Process, Restic, Result};
+use cairn_model::io::restic::{Error, LOCK_EXPIRY, Lock, Process, Restic, Result};
 
 use super::{Session, failed, quoted};
 
@@ -19,31 +20,12 @@ const RESTORE_PATIENCE: Duration = Duration::from_secs(30);
 /// Each try costs restic half a second of CPU time for its key.
 const PAUSES: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(15));
 
-/// What a command does to the repository.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Use {
-    Adds,
-    Deletes,
-}
-
 impl<R: Restic + Process> Session<'_, R> {
-    /// Runs a command that adds a backup, once no exclusive lock is in its way.
+    /// Runs a command that adds or deletes, once no other client's lock is in its way.
     ///
     /// # Errors
     /// Those of the command, or the lock has stayed for too long.
-    pub async fn with_shared_lock<T, F: Future<Output = Result<T>>>(&mut self, command: impl Fn() -> F) -> Result<T> {
-        self.with_lock(Use::Adds, command).await
-    }
-
-    /// Runs a command that deletes, once no lock is in its way.
-    pub(super) async fn with_exclusive_lock<F>(&mut self, command: impl Fn() -> F) -> Result<()>
-    where
-        F: Future<Output = Result<()>>,
-    {
-        self.with_lock(Use::Deletes, command).await
-    }
-
-    async fn with_lock<T, F: Future<Output = Result<T>>>(&mut self, what: Use, command: impl Fn() -> F) -> Result<T> {
+    pub async fn with_lock<T, F: Future<Output = Result<T>>>(&mut self, command: impl Fn() -> F) -> Result<T> {
         let mut pauses = PAUSES;
         let mut waited = Duration::ZERO;
         let outcome = loop {
@@ -64,17 +46,25 @@ impl<R: Restic + Process> Session<'_, R> {
                      {} minutes",
                     LOCK_EXPIRY.as_secs() / 60
                 ));
-                self.update(|report| report.waits_for = holder);
+                self.update(|report| report.waits_for.clone_from(&holder));
             }
-            let mut pause = pauses.fail();
-            match self.remove_dead_locks(what).await {
-                Ok(extra) => pause += extra,
+            match self.remove_dead_locks().await {
+                Ok(true) => {}
+                Ok(false) => {
+                    sometimes!("a dead client's lock was left to the operator");
+                    break failed(format!(
+                        "the repository is locked by {holder}, and a lock has expired. This node may not change its host \
+                         name, so removing that lock could remove live ones too. When no other client is at work, run: \
+                         restic unlock"
+                    ));
+                }
                 // The lock stays, and is named. Its holder may also have replaced it while it was being read.
                 Err(error) if waited.is_zero() => {
                     self.restic.say(&format!("warning: cannot examine the locks: {error}"))
                 }
                 Err(_) => {}
             }
+            let pause = pauses.fail();
             self.restic.pause(pause).await?;
             waited += pause;
         };
@@ -82,27 +72,20 @@ impl<R: Restic + Process> Session<'_, R> {
         outcome
     }
 
-    /// Runs `unlock` if a lock has expired, and no other could go with it. Returns how long the command must wait afterwards.
-    async fn remove_dead_locks(&self, what: Use) -> Result<Duration> {
-        let locks = self.restic.locks().await?;
+    /// Removes the locks that have expired. Returns false if there are some, and this node cannot do that safely.
+    async fn remove_dead_locks(&self) -> Result<bool> {
         let now = self.restic.now();
         let has_expired = |lock: &Lock| u128::from(now.0.saturating_sub(lock.at.0)) > LOCK_EXPIRY.as_millis();
-        let host = self.restic.unlock_host();
-        let is_at_risk = |lock: &Lock| !has_expired(lock) && host.as_ref() == Some(&lock.host);
-        if !locks.iter().any(has_expired) || locks.iter().any(is_at_risk) {
-            return Ok(Duration::ZERO);
+        if !self.restic.locks().await?.iter().any(has_expired) {
+            return Ok(true);
+        }
+        if !self.restic.can_hide_host().await {
+            return Ok(false);
         }
         sometimes!("a dead client's lock was removed");
         self.restic.unlock().await?;
         self.restic.say("removed the expired locks");
-        if host.is_none() || what == Use::Adds {
-            return Ok(Duration::ZERO);
-        }
-        // A client with this host name may have taken a lock since the listing. Its next refresh brings that back.
-        let pause = LOCK_REFRESH + Duration::from_secs(60);
-        self.restic
-            .say(&format!("waiting {} minutes, in which each live client renews its lock", pause.as_secs() / 60));
-        Ok(pause)
+        Ok(true)
     }
 
     /// Runs a command that reads a backup. Its argument says whether it takes a shared lock, which keeps every prune away.

@@ -1,8 +1,10 @@
 //! Checks a repository, repairs it on request, and deletes the backups that their retention does not keep.
 //!
 //! 1. Check the structure, and read the shares of the data that are due. This takes no lock, so backups go on.
-//! 2. If there is damage, stop. Backups that may not restore must not displace older ones that do.
-//! 3. Forget the expired backups, confirm that they are gone, and only then prune.
+//! 2. Compare the snapshots with the repository's catalog.
+//! 3. If there is damage, stop: backups that may not restore must not displace older ones that do. Also stop if one is
+//!    gone: a prune would delete its data, and the operator may still bring its snapshot back.
+//! 4. Forget the expired backups, confirm that they are gone, and only then prune.
 //!
 //! A repair is never automatic. [`MaintenanceMode::Repair`] deletes no backup, and [`MaintenanceMode::DeleteDamaged`] only
 //! one that has failed to restore because of wrong or missing data.
@@ -10,7 +12,7 @@
 use cairn_model::io::restic::{Error, Findings, Process, Reading, Restic, Result, Snapshot};
 use cairn_model::limits::DATA_SHARES;
 use cairn_model::proto::v1::repository_damage::Remedy;
-use cairn_model::proto::v1::{MaintenanceMode, RepositoryDamage};
+use cairn_model::proto::v1::{ExpectedBackups, MaintenanceMode, RepositoryDamage, StoredBackup};
 use cairn_model::rules::repository::maintenance::describe_damage;
 
 use super::{Session, failed, quoted};
@@ -26,16 +28,23 @@ pub struct Check<'a> {
     pub shares: &'a [u32],
     /// Selects the backups that it may delete if they are damaged. The repository may also have those of other clients.
     pub is_own: &'a (dyn Fn(&Snapshot) -> bool + Sync),
+    /// What the catalog has.
+    pub backups: &'a ExpectedBackups,
+    /// The catalog's entry for a snapshot, if it belongs there.
+    pub describe: &'a (dyn Fn(&Snapshot) -> Option<StoredBackup> + Sync),
     /// The command that starts this maintenance, for remedies.
     pub command: &'a str,
 }
 
 impl<R: Restic + Process> Session<'_, R> {
-    /// Checks the repository, and reports its damage. Returns whether it is whole.
+    /// Checks the repository, and reports its damage. Returns its snapshots, the oldest first, unless it is damaged or has lost one.
     ///
     /// # Errors
     /// It is damaged, unless a repair has done all that it can. Or a command has failed, and nothing is known.
-    pub async fn check(&mut self, check: &Check<'_>) -> Result<bool> {
+    pub async fn check(&mut self, check: &Check<'_>) -> Result<Option<Vec<Snapshot>>> {
+        if check.backups.repository_id == self.report.repository_id {
+            self.cataloged = check.backups.ids.iter().cloned().collect();
+        }
         let findings = match check.mode {
             MaintenanceMode::Routine | MaintenanceMode::ReadAll => self.examine(check.shares).await?,
             MaintenanceMode::Repair => self.repair().await?,
@@ -49,12 +58,15 @@ impl<R: Restic + Process> Session<'_, R> {
             report.is_checked = true;
             report.damage.clone_from(&damage);
         });
-        let Some(damage) = damage else { return Ok(true) };
+        let listing = self.list().await?;
+        self.compare(&listing, check).await?;
+
+        let Some(damage) = damage else { return Ok(self.report.missing.is_empty().then_some(listing.snapshots)) };
         sometimes!("a maintenance found damage");
         let text = describe_damage(&damage, check.command);
         if check.mode == MaintenanceMode::Repair && damage.remedy() == Remedy::BackUp {
             self.restic.say(&format!("warning: the damaged data is out, but the repository still {text}"));
-            return Ok(false);
+            return Ok(None);
         }
         failed(format!("the repository {text}"))
     }
@@ -129,14 +141,14 @@ impl<R: Restic + Process> Session<'_, R> {
         restic.say("checking the repository's structure");
         if self.confirmed(Reading::Structure).await?.is_some_and(|findings| findings.is_index_wrong) {
             restic.say("rebuilding the index");
-            self.with_exclusive_lock(|| restic.rebuild_index()).await?;
+            self.with_lock(|| restic.rebuild_index()).await?;
         }
         let Some(findings) = self.read(Reading::All).await? else { return Ok(None) };
         if findings.damaged_packs.is_empty() || !restic.can_salvage().await? {
             return Ok(Some(findings));
         }
         restic.say(&format!("saving what is whole of {} damaged files", findings.damaged_packs.len()));
-        self.with_exclusive_lock(|| restic.salvage(&findings.damaged_packs)).await?;
+        self.with_lock(|| restic.salvage(&findings.damaged_packs)).await?;
         self.read(Reading::All).await
     }
 
@@ -172,7 +184,7 @@ impl<R: Restic + Process> Session<'_, R> {
             return Ok(Some(findings));
         }
         restic.say("pruning");
-        self.with_exclusive_lock(|| restic.prune(true)).await?;
+        self.with_lock(|| restic.prune(true)).await?;
         self.read(Reading::All).await
     }
 
@@ -207,7 +219,7 @@ impl<R: Restic + Process> Session<'_, R> {
         self.forget(ids).await?;
         // An earlier maintenance may have been stopped between the two steps, so this does not depend on `ids`.
         restic.say("pruning");
-        self.with_exclusive_lock(|| restic.prune(false)).await
+        self.with_lock(|| restic.prune(false)).await
     }
 
     /// `forget --prune` of restic 0.18 would delete the data of a snapshot that the storage has refused to delete.
@@ -220,8 +232,9 @@ impl<R: Restic + Process> Session<'_, R> {
         if ids.is_empty() {
             return Ok(());
         }
+        self.give_up(ids).await?;
         for some in ids.chunks(IDS_AT_ONCE_MAX) {
-            match self.with_exclusive_lock(|| restic.forget(some)).await {
+            match self.with_lock(|| restic.forget(some)).await {
                 Ok(()) => {}
                 Err(Error::DeletionRefused(why)) => return failed(format!("cannot delete old backups: {why}. {HINT}")),
                 Err(error) => return failed(format!("cannot delete old backups: {error}")),

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | this one | the [`Session`]: which repository may be used or created, and which snapshots it has |
 //! | `locks` | waiting for another client's lock, and removing a dead one |
+//! | `catalog` | comparing the snapshots with the backups that were reported |
 //! | [`maintenance`] | checking, repairing, forgetting and pruning |
 //! | [`volume`] | the tasks of a volume: storing, listing and restoring its backups |
 //!
@@ -11,6 +12,7 @@
 //!
 //! Two of restic's own remedies destroy backups, so each has one caller: `init` in [`Session::open`], and `unlock` in `locks`.
 
+mod catalog;
 mod locks;
 pub mod maintenance;
 pub mod volume;
@@ -19,7 +21,7 @@ use std::collections::BTreeSet;
 
 use cairn_model::io::restic::{Error, Process, Restic, Result, Snapshot};
 use cairn_model::limits::REPOSITORY_TEXT_BYTES_MAX;
-use cairn_model::proto::v1::{BackupReport, ExpectedRepository};
+use cairn_model::proto::v1::{BackupReport, ExpectedRepository, StoredBackup};
 use cairn_model::rules::task::cut;
 
 /// How many ids a message names.
@@ -29,6 +31,8 @@ const IDS_NAMED_MAX: usize = 5;
 pub struct Session<'a, R> {
     restic: &'a R,
     report: BackupReport,
+    /// The short ids of the backups in the repository's catalog. Only a maintenance knows them.
+    cataloged: BTreeSet<String>,
 }
 
 /// What a procedure may do about the repository that it finds, or does not find.
@@ -76,7 +80,7 @@ fn quoted(text: &str) -> String {
 impl<'a, R: Restic + Process> Session<'a, R> {
     /// It runs no command yet.
     pub fn new(restic: &'a R) -> Self {
-        Self { restic, report: BackupReport::default() }
+        Self { restic, report: BackupReport::default(), cataloged: BTreeSet::new() }
     }
 
     /// What the procedure has done so far.
@@ -91,6 +95,11 @@ impl<'a, R: Restic + Process> Session<'a, R> {
             self.report.number += 1;
             self.restic.publish(&self.report);
         }
+    }
+
+    /// Reports a backup that the procedure has stored.
+    pub fn note_stored(&mut self, backup: StoredBackup) {
+        self.update(|report| report.stored = Some(backup));
     }
 
     /// Checks that the expected repository is at the address, or creates the first one. Returns whether it has done that.

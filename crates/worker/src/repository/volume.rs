@@ -12,7 +12,6 @@ use cairn_model::limits::{BACKUPS_LISTED_MAX, UNSCHEDULED_BACKUPS_KEPT};
 use cairn_model::proto::v1::{BackupCause, BackupRetention, BackupVerb, BackupWork, MaintainedVolume, StoredBackup};
 use cairn_model::rules::backup::NOT_PRUNED;
 use cairn_model::rules::namespace;
-use cairn_model::rules::repository::maintenance::describe_damage;
 use serde::{Deserialize, Serialize};
 
 use super::maintenance::Check;
@@ -97,11 +96,9 @@ fn cause_name(cause: BackupCause) -> String {
     cause.as_str_name().trim_start_matches("BACKUP_CAUSE_").to_lowercase()
 }
 
-/// Whether the snapshots have a volume's newest backup. A cluster that was itself restored knows only an earlier one, which
-/// may have expired since.
-fn has_newest(snapshots: &[Snapshot], volume: &str, newest: &StoredBackup) -> bool {
-    let is_as_new = |it: &Snapshot| it.id.starts_with(&newest.id) || it.at_ms > newest.at_ms;
-    snapshots.iter().any(|snapshot| snapshot.tag("volume") == volume && is_as_new(snapshot))
+/// When a snapshot's volume was captured. Before 0.6, only the time of the upload is known.
+fn captured_ms(snapshot: &Snapshot) -> u64 {
+    snapshot.tag("captured").parse().unwrap_or(snapshot.at_ms)
 }
 
 struct Task<'a, R> {
@@ -133,9 +130,9 @@ impl<R: Restic + Process> Task<'_, R> {
         self.session.explain_damage(error, &command)
     }
 
-    fn warn_of_damage(&self) {
-        if let Some(damage) = self.work.maintenance.as_ref().and_then(|state| state.damage.as_ref()) {
-            self.say(format!("warning: the repository {}", describe_damage(damage, &self.maintain_command())));
+    fn warn_of_loss(&self) {
+        if let Some(loss) = self.work.maintenance.as_ref().and_then(|state| state.loss(&self.maintain_command())) {
+            self.say(format!("warning: the repository {loss}"));
         }
     }
 
@@ -144,7 +141,7 @@ impl<R: Restic + Process> Task<'_, R> {
         if self.open(true).await? {
             self.say("created the repository; keep its password outside the cluster, too");
         } else if !self.work.accepts_repository {
-            self.warn_of_damage();
+            self.warn_of_loss();
         }
         let bytes = files.capture().await?;
         self.session.update(|report| report.is_captured = true);
@@ -153,11 +150,11 @@ impl<R: Restic + Process> Task<'_, R> {
         let at_ms = self.session.restic.now().0;
         let (volume, cause) = (self.work.source_volume.clone(), self.work.cause());
         let tags = [series(&volume, cause), vec![format!("bytes={bytes}"), format!("captured={at_ms}")]].concat();
-        let uploaded = self.session.with_shared_lock(|| files.upload(&tags)).await;
+        let uploaded = self.session.with_lock(|| files.upload(&tags)).await;
         let id = uploaded.map_err(|error| self.explain_damage(error))?;
-        let stored = StoredBackup { id, at_ms, ..StoredBackup::default() };
-        files.print(&Listed { id: stored.id.clone(), at_ms: stored.at_ms, volume, cause: cause_name(cause), bytes })?;
-        self.session.update(|report| report.stored = Some(stored));
+        let source = self.work.source.clone();
+        self.session.note_stored(StoredBackup { id: id.clone(), at_ms, source, ..StoredBackup::default() });
+        files.print(&Listed { id, at_ms, volume, cause: cause_name(cause), bytes })?;
         Ok(self.expire_in_format_9().await)
     }
 
@@ -217,12 +214,13 @@ impl<R: Restic + Process> Task<'_, R> {
     /// All backups of the source.
     async fn backups(&mut self) -> Result<Listing> {
         self.session.open_to_read(&self.work.expected.clone().unwrap_or_default()).await?;
-        self.warn_of_damage();
+        self.warn_of_loss();
         let Listing { mut snapshots, unreadable } = self.session.list().await?;
         snapshots.retain(|snapshot| snapshot.has_tag(TAG));
         for snapshot in &mut snapshots {
-            snapshot.at_ms = snapshot.tag("captured").parse().unwrap_or(snapshot.at_ms);
+            snapshot.at_ms = captured_ms(snapshot);
         }
+        snapshots.sort_by_key(|snapshot| snapshot.at_ms);
         let (own, others): (Vec<_>, Vec<_>) = snapshots.into_iter().partition(|it| it.host == self.work.source);
         if own.is_empty() && !others.is_empty() {
             let names = BTreeSet::from_iter(others.iter().map(|snapshot| &*snapshot.host));
@@ -273,11 +271,13 @@ impl<R: Restic + Process> Task<'_, R> {
 
     /// Refuses to take an older backup in place of one that is gone or unreadable. Only the operator may choose that.
     fn check_none_is_newer(&self, listing: &Listing, chosen: &Snapshot) -> Result<()> {
-        let BackupWork { source, source_volume, until_ms, newest, .. } = self.work;
-        let newest = newest.as_ref().filter(|newest| *until_ms == 0 || newest.at_ms <= *until_ms);
+        let BackupWork { source, until_ms, newest, .. } = self.work;
+        // A cluster that was itself restored knows only an earlier backup, which may have expired since.
+        let is_lost = |newest: &StoredBackup| !chosen.id.starts_with(&newest.id) && chosen.at_ms < newest.at_ms;
         let why = match (newest, listing.doubt()) {
-            (Some(newest), _) if !has_newest(&listing.snapshots, source_volume, newest) => {
-                format!("the newest backup of {source}, {}, is gone or cannot be read", newest.id)
+            (Some(newest), _) if is_lost(newest) => {
+                let which = if *until_ms == 0 { "" } else { " up to that time" };
+                format!("the newest backup of {source}{which}, {}, is gone or cannot be read", newest.id)
             }
             (Some(newest), Some(doubt)) if chosen.id.starts_with(&newest.id) => {
                 self.say(format!("warning: {doubt}"));
@@ -315,20 +315,27 @@ impl<R: Restic + Process> Task<'_, R> {
         self.open(false).await?;
         let within = namespace::of(&work.source);
         let is_own = |snapshot: &Snapshot| snapshot.has_tag(TAG) && namespace::of(&snapshot.host) == within;
-        let check =
-            Check { mode: work.mode(), shares: &work.shares, is_own: &is_own, command: &self.maintain_command() };
-        let checked = self.session.check(&check).await;
-        if !self.session.report.is_checked {
-            return checked.map(drop);
-        }
-        let snapshots = self.session.list().await?.snapshots;
-        self.note_missing(&snapshots);
-        if !checked? || work.volumes.iter().all(|volume| volume.keep.is_none()) {
+        let describe = |snapshot: &Snapshot| {
+            let is_maintained =
+                work.volumes.iter().any(|it| it.volume == snapshot.tag("volume") && it.source == snapshot.host);
+            let (id, at_ms, source) = (snapshot.short_id(), captured_ms(snapshot), snapshot.host.clone());
+            is_maintained.then_some(StoredBackup { id, at_ms, source, ..StoredBackup::default() })
+        };
+        let check = Check {
+            mode: work.mode(),
+            shares: &work.shares,
+            is_own: &is_own,
+            backups: &work.backups.clone().unwrap_or_default(),
+            describe: &describe,
+            command: &self.maintain_command(),
+        };
+        let Some(snapshots) = self.session.check(&check).await? else { return Ok(()) };
+        if work.volumes.iter().all(|volume| volume.keep.is_none()) {
             return Ok(());
         }
 
         let mut expired = Vec::new();
-        for MaintainedVolume { source, volume, keep, .. } in &work.volumes {
+        for MaintainedVolume { source, volume, keep } in &work.volumes {
             for cause in [BackupCause::Schedule, BackupCause::Update, BackupCause::Manual] {
                 let tags = series(volume, cause);
                 let count = snapshots.iter().filter(|snapshot| tags.iter().all(|tag| snapshot.has_tag(tag))).count();
@@ -339,17 +346,5 @@ impl<R: Restic + Process> Task<'_, R> {
             }
         }
         self.session.expire(&expired).await
-    }
-
-    /// A check does not notice a snapshot that is gone as a whole.
-    fn note_missing(&mut self, snapshots: &[Snapshot]) {
-        let mut missing = Vec::new();
-        for MaintainedVolume { source, volume, newest, .. } in &self.work.volumes {
-            if let Some(newest) = newest.as_ref().filter(|newest| !has_newest(snapshots, volume, newest)) {
-                self.say(format!("warning: the newest backup of {source}, {}, is gone; take another", newest.id));
-                missing.push(newest.id.clone());
-            }
-        }
-        self.session.update(|report| report.missing = missing);
     }
 }

@@ -102,7 +102,7 @@ pub(super) fn add_credentials(address: &str, variables: &mut BTreeMap<String, St
 
 /// Opens a repository, or creates it unless an earlier run has. Returns whether it is new.
 pub(super) fn open(repository: &Repository, cache: &Path, is_known: bool) -> Result<bool> {
-    let program = repository.program(cache, None)?;
+    let program = repository.program(cache)?;
     let opening = Opening {
         expected: &ExpectedRepository { is_known, ..ExpectedRepository::default() },
         accepts_any: false,

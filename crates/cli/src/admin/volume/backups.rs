@@ -65,7 +65,9 @@ pub(super) async fn maintain(
     if let Some(why) = missing_secret(client, owner, &policy).await {
         return Err(Failure::Refused(why));
     }
-    let id = client.maintain_repository(MaintainRepository { owner: owner.into(), mode: depth.mode().into() }).await?;
+    let request =
+        MaintainRepository { owner: owner.into(), mode: depth.mode().into(), forgets_missing: depth.forget_missing };
+    let id = client.maintain_repository(request).await?;
     tell!("this is task {id}; it goes on after Ctrl-C, until: cairn task stop {id}");
     let task = follow(client, id, &mut Collector::default()).await?;
     if task.stop_wanted {
@@ -73,6 +75,13 @@ pub(super) async fn maintain(
     }
     check_success(client, &task).await?;
     let report = task.backup_report.unwrap_or_default();
+    if !report.missing.is_empty() && report.damage.is_none() {
+        let count = report.missing.len();
+        return Err(Failure::Refused(format!(
+            "the repository of {owner} has lost {count} of its backups. No old backups are deleted until this is settled. \
+             Bring the files back if you can. If you cannot, or have run restic forget yourself: cairn volume maintain {owner} --forget-missing"
+        )));
+    }
     let (shares, is_damaged) = (report.read_shares.len(), report.damage.is_some());
     let words = if is_damaged {
         format!("the repository of {owner} is repaired; now take a backup: cairn volume backup {owner}")

@@ -30,7 +30,7 @@ use nix::sys::signal::{SigSet, Signal};
 
 use self::store::Captured;
 use super::{Attempt, Configured, Driver, Machine, find_program};
-use crate::attempt::{Staging, WORK, write_backup_report};
+use crate::attempt::{Staging, WORK, recorded_backup_report, write_backup_report};
 use crate::shim::child;
 use crate::storage::restic::{self, Interrupt, Program, failure, ssh};
 
@@ -100,6 +100,7 @@ fn program<'a>(attempt: &'a Attempt, work: &BackupWork) -> std::result::Result<P
                 report(format!("warning: cannot write the report for the cluster: {error}"));
             }
         }),
+        is_recorded: Box::new(|number| recorded_backup_report(&attempt.dir) >= number),
         interrupt: Interrupt::default(),
     })
 }

@@ -4,13 +4,10 @@ use std::io::{self, Write};
 
 use cairn_model::io::restic::Result;
 use cairn_model::limits::FILE_PIECE_BYTES;
-use cairn_model::rules::repository::is_id;
-use serde_json::Value;
 
 use super::{ARCHIVE, Progress, Run, disk, mebibytes, report};
 use crate::shim::capture::Source;
 use crate::storage::removal::remove_all;
-use crate::storage::restic::failure;
 use crate::storage::tree::archive::Writer;
 use crate::storage::tree::{Layout, source};
 use crate::storage::volumes::{DATA, read_manifest};
@@ -56,15 +53,9 @@ impl Run<'_> {
         };
         let tags = tags.join(",");
         let arguments = ["--stdin", "--stdin-filename", ARCHIVE, "--host", &self.work.source, "--tag", &tags];
-        let output = self.restic.backup(&arguments, &mut write)?;
+        let stored = self.restic.backup(&arguments, None, &mut write)?;
         let _ = remove_all(&data);
-
-        let mut lines =
-            output.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<Value>(line).ok());
-        let summary = lines.rfind(|line| line["message_type"] == "summary").unwrap_or_default();
-        let id = summary["snapshot_id"].as_str().filter(|id| is_id(id));
-        let id = id.ok_or_else(|| failure("restic has named no snapshot"))?;
-        report(format!("uploaded, with {} of new data", mebibytes(summary["data_added"].as_u64().unwrap_or(0))));
-        Ok(format!("{id:.8}"))
+        report(format!("uploaded, with {} of new data", mebibytes(stored.added_bytes)));
+        Ok(stored.id)
     }
 }

@@ -4,18 +4,20 @@
 //! |---|---|
 //! | this one | the arguments and the output of each command |
 //! | `process` | one process of restic, and how it is stopped |
+//! | `host` | the host name under which `unlock` runs |
 //! | `messages` | the meaning of what restic writes to its standard error |
 //! | [`ssh`] | the key and the known hosts for `sftp:` |
 //!
 //! The methods block, although those of the traits are `async`: [`run`] completes a procedure that calls them.
 
+pub(crate) mod host;
 mod messages;
 mod process;
 pub mod ssh;
 
 use std::future::Future;
 use std::io::{self, Read, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,10 +31,12 @@ use futures_util::FutureExt as _;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use self::messages::{LOADING_LOCKS, SAVING_LOCKS};
 use self::process::Call;
 pub use self::process::Interrupt;
+use crate::FreshDir;
 
 /// The variable from which restic takes its repository. Unlike an argument, no other user can read it.
 pub const ADDRESS_VARIABLE: &str = "RESTIC_REPOSITORY";
@@ -58,7 +62,7 @@ pub struct Program<'a> {
     pub cache: String,
     /// Further arguments of every command.
     pub options: Vec<String>,
-    /// Where a salvage leaves its copies of the damaged files, if not in the working directory.
+    /// A temporary directory for the copies that a salvage makes of damaged files. Otherwise it uses the working directory.
     pub scratch: Option<PathBuf>,
     /// Decides its user and its variables.
     pub launch: Launch<'a>,
@@ -66,8 +70,18 @@ pub struct Program<'a> {
     pub say: Say,
     /// Gets each report.
     pub publish: Box<dyn Fn(&BackupReport) + Send + Sync + 'a>,
+    /// See [`Process::is_recorded`].
+    pub is_recorded: Box<dyn Fn(u64) -> bool + Send + Sync + 'a>,
     /// Stops the commands.
     pub interrupt: Interrupt,
+}
+
+/// A backup that restic has stored.
+pub struct Stored {
+    /// The short id of its snapshot.
+    pub id: String,
+    /// The data that the repository did not have yet.
+    pub added_bytes: u64,
 }
 
 /// Completes a procedure that waits for nothing but a [`Program`].
@@ -108,24 +122,30 @@ fn wall_time(text: &str) -> Result<WallTime> {
 }
 
 impl Program<'_> {
-    /// Stores a backup, with what `input` writes as its standard input. Returns restic's output.
+    /// Stores a backup. restic runs in `dir` if that is given, and gets what `input` writes as its standard input.
     ///
     /// # Errors
     /// `Locked` before anything was stored, or another failure.
     pub fn backup(
         &self,
         arguments: &[&str],
+        dir: Option<&Path>,
         input: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
-    ) -> Result<Vec<u8>> {
+    ) -> Result<Stored> {
         let mut output = Vec::new();
         let arguments = [&["backup", "--json", "--quiet"], arguments].concat();
-        self.call(&Call::new(&arguments), &mut |child| {
+        self.call(&Call { dir, ..Call::new(&arguments) }, &mut |child| {
             // After an error the pipe stays open until restic has ended. At the pipe's end, restic would store what it has.
             input(child.stdin.as_mut().expect("it is piped"))?;
             child.stdin = None;
             child.stdout.as_mut().expect("it is piped").take(OUTPUT_BYTES_MAX).read_to_end(&mut output).map(drop)
         })?;
-        Ok(output)
+        let mut lines =
+            output.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<Value>(line).ok());
+        let summary = lines.rfind(|line| line["message_type"] == "summary").unwrap_or_default();
+        let id = summary["snapshot_id"].as_str().filter(|id| is_id(id));
+        let id = id.ok_or_else(|| failure("restic has named no snapshot"))?;
+        Ok(Stored { id: format!("{id:.8}"), added_bytes: summary["data_added"].as_u64().unwrap_or(0) })
     }
 
     /// Passes a file of a snapshot to `output`, or a directory as a tar archive. Without a lock, permission to read is enough.
@@ -179,6 +199,14 @@ impl Program<'_> {
         let arguments =
             Vec::from_iter(command.iter().copied().chain(["--quiet"]).chain(ids.iter().map(String::as_str)));
         self.output(&Call::new(&arguments)).map(drop)
+    }
+
+    fn under_new_host_name(&self, arguments: &[&str]) -> Result<()> {
+        let call = Call { timeout: Some(OPEN_TIMEOUT), ..Call::new(arguments) };
+        match host::on_renamed_thread(|| self.output(&call)) {
+            Ok(outcome) => outcome.map(drop),
+            Err(_) => self.output(&Call { wrapper: &host::wrapper().map_err(failure)?, ..call }).map(drop),
+        }
     }
 
     fn version(&self) -> Result<[u32; 2]> {
@@ -290,15 +318,14 @@ impl Restic for Program<'_> {
     async fn salvage(&self, packs: &[String]) -> Result<()> {
         let arguments =
             Vec::from_iter(["repair", "packs", "--quiet"].into_iter().chain(packs.iter().map(String::as_str)));
-        self.output(&Call { dir: self.scratch.as_deref(), ..Call::new(&arguments) }).map(drop)
+        let scratch = self.scratch.clone().map(FreshDir::at).transpose().map_err(failure)?;
+        self.output(&Call { dir: scratch.as_ref().map(FreshDir::path), ..Call::new(&arguments) }).map(drop)
     }
 
     async fn locks(&self) -> Result<Vec<Lock>> {
         #[derive(Deserialize)]
         struct Listed {
             time: String,
-            #[serde(default)]
-            hostname: String,
         }
         let ids = self.ids("locks")?;
         if ids.len() > LOCKS_MAX {
@@ -306,24 +333,18 @@ impl Restic for Program<'_> {
         }
         let read = |id: &String| {
             let call = Call { timeout: Some(OPEN_TIMEOUT), impatient_with: LOADING_LOCKS, ..Call::new(&[]) };
-            let Listed { time, hostname } =
-                self.json(&Call { arguments: &["cat", "lock", id, "--no-lock"], ..call })?;
-            Ok(Lock { host: hostname, at: wall_time(&time)? })
+            let Listed { time } = self.json(&Call { arguments: &["cat", "lock", id, "--no-lock"], ..call })?;
+            Ok(Lock { at: wall_time(&time)? })
         };
         ids.iter().map(read).collect()
     }
 
-    fn unlock_host(&self) -> Option<String> {
-        if process::can_rename_host() {
-            return None;
-        }
-        Some(nix::unistd::gethostname().unwrap_or_default().display().to_string())
+    async fn can_hide_host(&self) -> bool {
+        self.under_new_host_name(&["version"]).is_ok()
     }
 
     async fn unlock(&self) -> Result<()> {
-        let unlock =
-            || self.output(&Call { timeout: Some(OPEN_TIMEOUT), ..Call::new(&["unlock", "--quiet"]) }).map(drop);
-        if process::can_rename_host() { process::under_new_host_name(unlock).map_err(failure)? } else { unlock() }
+        self.under_new_host_name(&["unlock", "--quiet"])
     }
 }
 
@@ -334,6 +355,10 @@ impl Process for Program<'_> {
 
     fn publish(&self, report: &BackupReport) {
         (self.publish)(report);
+    }
+
+    fn is_recorded(&self, number: u64) -> bool {
+        (self.is_recorded)(number)
     }
 
     fn now(&self) -> WallTime {

@@ -6,7 +6,7 @@
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, ChildStderr, ExitStatus, Stdio};
-use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use cairn_model::features::RESTIC;
@@ -129,6 +129,8 @@ fn stopped() -> Error {
 /// One command.
 pub(super) struct Call<'a> {
     pub(super) arguments: &'a [&'a str],
+    /// The command that executes restic, if there is one.
+    pub(super) wrapper: &'a [String],
     pub(super) timeout: Option<Duration>,
     /// Its working directory, if not the usual one.
     pub(super) dir: Option<&'a Path>,
@@ -138,7 +140,7 @@ pub(super) struct Call<'a> {
 
 impl<'a> Call<'a> {
     pub(super) fn new(arguments: &'a [&'a str]) -> Self {
-        Self { arguments, timeout: None, dir: None, impatient_with: DELETING }
+        Self { arguments, wrapper: &[], timeout: None, dir: None, impatient_with: DELETING }
     }
 }
 
@@ -205,7 +207,7 @@ impl Program<'_> {
     fn spawn(&self, call: &Call<'_>) -> Result<Child> {
         let common = [RESTIC, "--cache-dir", &self.cache].into_iter().chain(self.options.iter().map(String::as_str));
         let words = Vec::from_iter(common.chain(call.arguments.iter().copied()).map(String::from));
-        let mut command = (self.launch)(&words, &encoded(&self.address));
+        let mut command = (self.launch)(&[call.wrapper, &words].concat(), &encoded(&self.address));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         if let Some(dir) = call.dir {
             command.current_dir(dir);
@@ -258,27 +260,4 @@ impl Listener {
             }
         }
     }
-}
-
-/// Whether this process may give its children another host name. That takes `CAP_SYS_ADMIN`.
-pub(super) fn can_rename_host() -> bool {
-    static CAN: LazyLock<bool> = LazyLock::new(|| under_new_host_name(|| ()).is_ok());
-    *CAN
-}
-
-/// Runs `body` on a thread whose children have a random host name. The machine keeps its own.
-#[cfg(target_os = "linux")]
-pub(super) fn under_new_host_name<T: Send>(body: impl FnOnce() -> T + Send) -> io::Result<T> {
-    let renamed = || {
-        // A namespace belongs to the calling thread alone.
-        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWUTS)?;
-        nix::unistd::sethostname(format!("cairn-{:016x}", getrandom::u64()?))?;
-        Ok(body())
-    };
-    std::thread::scope(|scope| scope.spawn(renamed).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-}
-
-#[cfg(not(target_os = "linux"))]
-pub(super) fn under_new_host_name<T: Send>(_: impl FnOnce() -> T + Send) -> io::Result<T> {
-    Err(io::ErrorKind::Unsupported.into())
 }

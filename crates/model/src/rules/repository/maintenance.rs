@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::catalog::describe_missing;
 use crate::limits::{DATA_SHARES, MAINTENANCE_OVERDUE, MAINTENANCE_PERIOD, MAINTENANCE_RETRY};
 use crate::proto::v1::repository_damage::Remedy;
 use crate::proto::v1::{BackupReport, Maintenance, MaintenanceMode, RepositoryDamage};
@@ -98,11 +99,21 @@ impl Maintenance {
         self.read_ms.iter().copied().min().filter(|time| *time > 0)
     }
 
+    /// Like [`Self::problem`], but only if some backups may not restore.
+    #[doc(hidden)]
+    pub fn loss(&self, command: &str) -> Option<String> {
+        match (&self.damage, &self.missing) {
+            (Some(damage), _) => Some(describe_damage(damage, command)),
+            (None, Some(missing)) => Some(describe_missing(missing, command)),
+            (None, None) => None,
+        }
+    }
+
     /// What is wrong, as the end of a sentence about the repository. `command` starts its maintenance.
     #[doc(hidden)]
     pub fn problem(&self, command: &str, now: WallTime) -> Option<String> {
-        if let Some(damage) = &self.damage {
-            return Some(describe_damage(damage, command));
+        if let Some(loss) = self.loss(command) {
+            return Some(loss);
         }
         if !self.failure.is_empty() {
             return Some(format!("has a failed maintenance: {}. To try now: {command}", self.failure));

@@ -3,9 +3,11 @@
 //! | file | owns |
 //! |---|---|
 //! | [`address`] | what an address may be, its secrets, and how it is shown without its password |
+//! | [`catalog`] | which backups a repository must have |
 //! | [`maintenance`] | when a maintenance is due, which data it reads, and what its result means |
 
 pub mod address;
+pub mod catalog;
 pub mod maintenance;
 
 use super::backup::job_of;
@@ -18,6 +20,8 @@ use crate::wire::Wire as _;
 
 /// The length of a repository's id: a SHA-256 in hexadecimal.
 const ID_BYTES_MAX: usize = 64;
+/// More than the name of any instance has, with its namespace.
+const SOURCE_BYTES_MAX: usize = 200;
 
 /// Whether a text is the whole or shortened id of a repository, a snapshot or a file of restic.
 pub fn is_id(text: &str) -> bool {
@@ -44,7 +48,11 @@ pub fn check_report(command: &ReportBackup) -> Result<(), Reject> {
         return invalid("report", format!("{} bytes; at most {BACKUP_REPORT_BYTES_MAX}", command.encoded_len()));
     }
     let Some(report) = &command.report else { return invalid("report", "missing".into()) };
-    let mut ids = report.stored.iter().map(|stored| &stored.id).chain(&report.missing);
+    let backups = report.stored.iter().chain(&report.found);
+    if let Some(backup) = backups.clone().find(|backup| backup.source.len() > SOURCE_BYTES_MAX) {
+        return invalid("report", format!("a source has {} bytes; at most {SOURCE_BYTES_MAX}", backup.source.len()));
+    }
+    let mut ids = backups.map(|backup| &backup.id).chain(&report.missing).chain(&report.forgotten);
     if !ids.all(|id| is_id(id)) || !report.repository_id.is_empty() && !is_id(&report.repository_id) {
         return invalid("report", format!("an id is not 1 to {ID_BYTES_MAX} hexadecimal digits"));
     }

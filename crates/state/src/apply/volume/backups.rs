@@ -15,7 +15,7 @@ use cairn_model::rules::backup::{self, NOT_PRUNED, policy_hash, repository_hash}
 use cairn_model::rules::{format, repository};
 
 use super::repositories::{self, Sighting};
-use super::{maintenance, restore, write};
+use super::{catalogs, maintenance, restore, write};
 use crate::apply::{Apply, event, save, task};
 use crate::rows::feed::Change;
 use crate::rows::volume::backups::{access, awaited, is_covered, live_task, status, task_name};
@@ -219,6 +219,7 @@ pub(crate) fn report(
     if report.repository_id != before.repository_id {
         repositories::remember(apply, &work, &Sighting { task: task.id, worker, id: &report.repository_id })?;
     }
+    catalogs::on_report(apply, &work, &report)?;
     if work.verb() == BackupVerb::Store && before.waits_for.is_empty() && !report.waits_for.is_empty() {
         let detail = EventDetail::BackupWaits { owner: &work.source, holder: &report.waits_for };
         event::note_job(apply, backup::job_of(&work.source), detail)?;
@@ -271,7 +272,7 @@ fn record_result(apply: &mut Apply<'_>, task: &Task, work: &BackupWork) -> Resul
         status.stored_ms = if attempt.started_at_ms > 0 { attempt.started_at_ms } else { attempt.ended_at_ms };
         let repository = repository::address::key(&volume.job, &work.repository);
         let stored = task.backup_report.as_ref().and_then(|report| report.stored.clone());
-        status.stored = stored.map(|stored| StoredBackup { repository, is_missing: false, ..stored });
+        status.stored = stored.map(|stored| StoredBackup { repository, ..stored });
     }
     status.failed_task = if has_succeeded { 0 } else { task.id };
     status.failure = if has_succeeded { String::new() } else { failure(task) };

@@ -8,19 +8,19 @@ use cairn_model::ids::TaskId;
 use cairn_model::limits::MAINTAINED_VOLUMES_MAX;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{
-    BackupPolicy, BackupReport, BackupVerb, BackupWork, MaintainRepository, MaintainedVolume, MaintenanceMode,
-    Repository, RunBackupReply, ScheduleMaintenance, Scheduling, Task, TaskOptions, TaskPhase, TaskSpec, Volume,
+    BackupPolicy, BackupReport, BackupVerb, BackupWork, MaintainRepository, MaintainedVolume, Repository,
+    RunBackupReply, ScheduleMaintenance, Scheduling, Task, TaskOptions, TaskPhase, TaskSpec, Volume,
 };
+use cairn_model::rules::repository::check_request;
 use cairn_model::rules::repository::maintenance::Outcome;
-use cairn_model::rules::repository::{address, check_request};
 use cairn_model::rules::{backup, namespace};
 use cairn_model::time::{ClusterTime, WallTime};
 
 use super::backups::{failure, timeout_ms};
+use super::catalogs;
 use super::repositories::{of_namespace, store_maintenance};
-use super::write;
 use crate::apply::{Apply, event, task};
-use crate::rows::volume::backups::{is_running, live_task, status, task_name};
+use crate::rows::volume::backups::{is_running, live_task, task_name};
 use crate::rows::volume::repositories::{self, is_same, live_maintenance, live_restores, maintainer, maintenance};
 use crate::rows::volume::{all, find, of_owner};
 use crate::rows::{self, calendar, job};
@@ -42,7 +42,7 @@ pub(crate) fn run<'a>(
     let Some(volume) = of_owner(&apply.rows, owner)? else {
         return Ok(Err(RefusalDetail::VolumeNotFound { owner }.into()));
     };
-    let started = start(apply, owner, &volume, request.mode())?;
+    let started = start(apply, owner, &volume, request)?;
     Ok(started.map(|id| RunBackupReply { task: id.0 }).map_err(Into::into))
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn schedule(apply: &mut Apply<'_>, request: &ScheduleMaintenance) -> 
         && let Some((_, row)) = destination(apply, &volume)?
         && maintenance(&row).task == request.seen
         && rows::task::may_create(&apply.head)
-        && let Ok(id) = start(apply, &volume.owner(), &volume, MaintenanceMode::Routine)?
+        && let Ok(id) = start(apply, &volume.owner(), &volume, &MaintainRepository::default())?
     {
         return Ok(RunBackupReply { task: id.0 });
     }
@@ -72,7 +72,7 @@ fn start<'a>(
     apply: &mut Apply<'_>,
     owner: &'a str,
     volume: &Volume,
-    mode: MaintenanceMode,
+    request: &MaintainRepository,
 ) -> Result<Result<TaskId, RefusalDetail<'a>>, Fault> {
     let Some((policy, row)) = destination(apply, volume)? else {
         return Ok(Err(RefusalDetail::NoRepository { owner }));
@@ -97,8 +97,9 @@ fn start<'a>(
         repository: policy.repository.clone(),
         source: owner.into(),
         expected: Some(repositories::expected(&apply.rows, &volume.job, &policy.repository, worker)?),
-        mode: mode.into(),
-        shares: state.shares(mode, calendar::now(&apply.head).unwrap_or_default()),
+        backups: Some(catalogs::of(apply, &row)?.expected(&row.id, request.forgets_missing)),
+        mode: request.mode,
+        shares: state.shares(request.mode(), calendar::now(&apply.head).unwrap_or_default()),
         until_ms: before_running_backups(apply, &volumes)?,
         volumes,
         ..BackupWork::default()
@@ -126,9 +127,7 @@ fn volumes_in(apply: &Apply<'_>, row: &Repository) -> Result<Vec<MaintainedVolum
             && let Some((policy, other)) = destination(apply, &volume)?
             && is_same(&other, row)
         {
-            let key = address::key(&volume.job, &policy.repository);
-            let newest = status(&volume).stored.filter(|stored| stored.repository == key);
-            volumes.push(MaintainedVolume { source: volume.owner(), volume: volume.name, keep: policy.keep, newest });
+            volumes.push(MaintainedVolume { source: volume.owner(), volume: volume.name, keep: policy.keep });
         }
     }
     if volumes.len() > MAINTAINED_VOLUMES_MAX {
@@ -199,25 +198,5 @@ pub(super) fn on_ended(apply: &mut Apply<'_>, task: &Task, work: &BackupWork) ->
     let now = calendar::now(&apply.head).unwrap_or_default();
     let began = if work.until_ms > 0 { work.until_ms } else { task.submitted_at_ms };
     state.record(&work.shares, &report, outcome, [WallTime(began), now]);
-    store_maintenance(apply, row, &state)?;
-    if report.is_checked {
-        note_missing(apply, work, &report.missing)?;
-    }
-    Ok(())
-}
-
-/// Marks the volumes whose newest backup the repository lacks, unless they have been backed up since.
-fn note_missing(apply: &mut Apply<'_>, work: &BackupWork, missing: &[String]) -> Result<(), Fault> {
-    for MaintainedVolume { volume, newest, .. } in &work.volumes {
-        if let Some(newest) = newest
-            && let Some(mut volume) = find(&apply.rows, volume)?
-            && let Some(stored) = volume.backup.as_mut().and_then(|status| status.stored.as_mut())
-            && stored.id == newest.id
-            && stored.is_missing != missing.contains(&stored.id)
-        {
-            stored.is_missing = !stored.is_missing;
-            write(apply, &volume)?;
-        }
-    }
-    Ok(())
+    store_maintenance(apply, row, &state)
 }

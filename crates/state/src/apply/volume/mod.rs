@@ -16,6 +16,7 @@
 //! | `borrow` | the other tasks that use a service's volume |
 //! | [`backups`] | the tasks that back a volume up |
 //! | [`repositories`] | which repository is at each address |
+//! | [`catalogs`] | which backups each repository must have |
 //! | [`maintenance`] | the tasks that check a repository, and delete its old backups |
 //! | `restore` | the tasks that read backups, and the replacement of a volume |
 //! | [`guards`] | what keeps an instance from starting on the wrong data |
@@ -27,6 +28,7 @@
 
 pub(crate) mod backups;
 mod borrow;
+pub(crate) mod catalogs;
 mod copies;
 pub(crate) mod drain;
 pub(crate) mod guards;

@@ -10,12 +10,13 @@ use cairn_model::rules::backup::{job_of, repository_hash, work};
 use cairn_model::rules::namespace;
 use cairn_model::rules::repository::address;
 
+use super::catalogs;
 use crate::apply::Apply;
 use crate::rows::volume::all;
 use crate::rows::volume::backups::status;
 use crate::rows::volume::repositories::{is_same, key_for, key_of, maintenance};
 use crate::rows::{calendar, job, task};
-use crate::schema::{JOB_VERSIONS, REPOSITORIES, RepositoryKey};
+use crate::schema::{CATALOGS, JOB_VERSIONS, REPOSITORIES, RepositoryKey};
 
 /// What an attempt has found at its address.
 pub(super) struct Sighting<'a> {
@@ -50,10 +51,11 @@ pub(super) fn remember(apply: &mut Apply<'_>, work: &BackupWork, found: &Sightin
     if before.as_ref().is_none_or(|before| before.id != row.id) {
         store_maintenance(apply, &row, &maintenance(&row))?;
     }
-    if before.is_none() {
-        forget_unused(apply, key.namespace)?;
+    match before {
+        None => forget_unused(apply, key.namespace),
+        Some(before) if before.id != row.id => catalogs::on_given_up(apply, &before),
+        Some(_) => Ok(()),
     }
-    Ok(())
 }
 
 fn new_row(apply: &Apply<'_>, key: RepositoryKey<'_>) -> Repository {
@@ -102,6 +104,7 @@ fn forget_unused(apply: &mut Apply<'_>, within: &str) -> Result<(), Fault> {
     unused.sort_by_key(|row| std::cmp::Reverse(row.last_task));
     for row in unused.iter().skip(UNUSED_REPOSITORIES_KEPT) {
         REPOSITORIES.remove(&mut apply.rows, key_of(row))?;
+        catalogs::on_given_up(apply, row)?;
     }
     Ok(())
 }
@@ -145,5 +148,6 @@ pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
 }
 
 pub(crate) fn on_namespace_deleted(apply: &mut Apply<'_>, name: &str) -> Result<(), Fault> {
+    CATALOGS.under(name).clear(&mut apply.rows)?;
     REPOSITORIES.under(name).clear(&mut apply.rows).map(drop)
 }

@@ -19,7 +19,7 @@ use cairn_model::rules::{backup, format, namespace};
 use cairn_model::time::ClusterTime;
 
 use super::backups::{add_knowledge, machine, timeout_ms};
-use super::{bury, maintenance, places, write};
+use super::{bury, catalogs, maintenance, places, write};
 use crate::apply::{Apply, event, save, task};
 use crate::rows::feed::Change;
 use crate::rows::volume::backups::task_name;
@@ -49,7 +49,6 @@ pub(super) fn start<'a>(
         Err(refusal) => return Ok(Err(refusal)),
     };
 
-    let newest = source_volume.backup.as_ref().and_then(|status| status.stored.clone());
     let mut work = BackupWork {
         verb: request.verb,
         repository: policy.repository.clone(),
@@ -62,7 +61,9 @@ pub(super) fn start<'a>(
     let mut repository = None;
     if apply.has(format::REPOSITORIES) {
         repository = add_knowledge(apply, &mut work, worker)?;
-        work.newest = newest.filter(|it| it.repository == address::key(backup::job_of(source), &policy.repository));
+    }
+    if let Some(repository) = &repository {
+        work.newest = catalogs::of(apply, repository)?.newest(source, request.until_ms).cloned();
     }
     if is_restore {
         let Volume { job: name, place, .. } = row_for(owner);

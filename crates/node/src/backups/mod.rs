@@ -1,7 +1,20 @@
 //! Writes backups on a schedule, and deletes the oldest.
 //!
-//! The files are the only record: each name has the cluster, the member and the time. So a restart keeps the schedule,
-//! members can share a directory, and a restored cluster deletes nothing of the old one.
+//! The schedule follows the names of the backups: each has the cluster, the member and the time. So a restart keeps the
+//! schedule, members can share a directory, and a restored cluster deletes nothing of the old one.
+//!
+//! | file | owns |
+//! |---|---|
+//! | this one | the schedule, and the retention |
+//! | [`repository`] | a repository of restic as the schedule's [`Archive`] |
+//! | `known` | what the server remembers of that repository |
+//! | `upkeep` | its maintenance |
+//! | [`choice`] | which backup `cairn snapshot download` takes |
+
+pub mod choice;
+mod known;
+pub mod repository;
+mod upkeep;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +28,6 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 
-pub use crate::api::backups::MAINTAIN_COMMAND;
 use crate::api::backups::lock;
 use crate::{Life, Node};
 
@@ -31,7 +43,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Where backups are kept. Its calls may block.
 pub trait Archive {
     /// The names of the whole backups that begin with `prefix`.
-    fn list(&self, prefix: &str) -> Result<Vec<String>, Fault>;
+    fn list(&self, prefix: &str) -> impl Future<Output = Result<Vec<String>, Fault>>;
 
     /// Writes a backup. It gets its name only once it is verified and durable.
     fn save(&self, client: &Client, name: &str) -> impl Future<Output = Result<(), Fault>>;
@@ -40,15 +52,9 @@ pub trait Archive {
     fn expire(&self, names: &[String]);
 }
 
-/// What a member's status says of its backups. The threads of the schedule and of the maintenance share it.
-#[derive(Clone)]
-pub struct Board(Arc<Server>);
-
-impl Board {
-    /// Reads or changes the status.
-    pub fn with<T>(&self, body: impl FnOnce(&mut BackupSchedule) -> T) -> T {
-        body(lock(&self.0).get_or_insert_default())
-    }
+/// Reads or changes what a member's status says of its backups.
+fn with_status<T>(server: &Server, body: impl FnOnce(&mut BackupSchedule) -> T) -> T {
+    body(lock(server).get_or_insert_default())
 }
 
 /// One member's schedule.
@@ -71,16 +77,6 @@ impl Schedule {
         });
         let prefix = format!("cairn-{}-{}-", node.identity.cluster.hex(), node.identity.id);
         Some(Self { server: server.clone(), client: node.client(TIMEOUT), prefix, every, keep })
-    }
-
-    /// This member's status.
-    pub fn board(&self) -> Board {
-        Board(self.server.clone())
-    }
-
-    /// How the names of this member's backups begin.
-    pub fn prefix(&self) -> &str {
-        &self.prefix
     }
 
     /// Runs until it is dropped.
@@ -106,13 +102,13 @@ impl Schedule {
     }
 
     fn note(&self, change: impl FnOnce(&mut BackupSchedule)) {
-        self.board().with(change);
+        with_status(&self.server, change);
     }
 
     /// Writes a backup if one is due, and returns the pause before the next turn.
     async fn turn(&self, archive: &impl Archive) -> Result<Duration, Fault> {
         let now = self.server.io.clock.wall().0;
-        let mut found = dated(archive.list(&self.prefix)?, &self.prefix, now);
+        let mut found = dated(archive.list(&self.prefix).await?, &self.prefix, now);
         // A lower retention frees a full disk.
         prune(archive, &mut found, self.keep);
         self.note(|it| it.newest_ms = found.last().map_or(0, |(at, _)| *at));
@@ -150,7 +146,7 @@ fn prune(archive: &impl Archive, found: &mut Vec<(u64, String)>, keep: usize) {
 }
 
 /// The names of a member's backups that a retention of `keep` does not keep at the time `now`, in milliseconds.
-pub fn expired(names: Vec<String>, prefix: &str, keep: usize, now: u64) -> Vec<String> {
+fn expired(names: Vec<String>, prefix: &str, keep: usize, now: u64) -> Vec<String> {
     let mut found = dated(names, prefix, now);
     found.truncate(found.len().saturating_sub(keep));
     found.into_iter().map(|(_, name)| name).collect()
