@@ -8,6 +8,7 @@
 //!
 //! Each command takes time between its steps. A process that is killed leaves its lock.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
@@ -45,6 +46,8 @@ struct Inner {
     rng: RngStream,
     /// The lock of the command that runs.
     lock: Option<u64>,
+    /// The backups that restored when it last listed the snapshots.
+    whole_when_listed: BTreeSet<u64>,
     report: Option<BackupReport>,
     /// The number of the last report that the worker has confirmed.
     recorded: u64,
@@ -71,7 +74,14 @@ pub(crate) struct Captured {
 
 impl SimRestic {
     pub(crate) fn new(ledger: Arc<Ledger>, address: String, host: HostId, user: String, rng: RngStream) -> Self {
-        let inner = Mutex::new(Inner { rng, lock: None, report: None, recorded: 0, last_line: None });
+        let inner = Mutex::new(Inner {
+            rng,
+            lock: None,
+            whole_when_listed: BTreeSet::new(),
+            report: None,
+            recorded: 0,
+            last_line: None,
+        });
         Self { ledger, address, host, user, listener: None, inner }
     }
 
@@ -280,6 +290,7 @@ impl Restic for SimRestic {
 
     async fn snapshot_ids(&self) -> Result<Vec<String>> {
         self.work(100).await;
+        self.inner().whole_when_listed = self.place(|place| place.files.whole());
         self.read(|files| Ok(files.backups.keys().map(|id| hex(*id)).collect()))
     }
 
@@ -298,7 +309,8 @@ impl Restic for SimRestic {
     }
 
     async fn forget(&self, ids: &[String]) -> Result<()> {
-        self.exclusively(Change::Forget, |place| {
+        let whole_when_listed = self.inner().whole_when_listed.clone();
+        self.exclusively(Change::Forget { whole_when_listed }, |place| {
             if place.forbids_deletions {
                 return if self.is_old() { Err(Error::DeletionRefused("Access Denied".into())) } else { Ok(()) };
             }

@@ -47,10 +47,10 @@ struct Inner {
 }
 
 /// What a command of restic does.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Change {
     Init,
-    Forget,
+    Forget { whole_when_listed: BTreeSet<u64> },
     Prune,
     Repair,
     Unlock,
@@ -234,7 +234,7 @@ impl Repositories<'_> {
 
     /// Lets a command of Cairn change a repository, and judges the difference.
     pub(crate) fn change<T>(&self, address: &str, what: Change, body: impl FnOnce(&mut Place) -> T) -> T {
-        let Inner { storage, stored, expired, known, accepted, downloads, .. } = &mut *self.lock();
+        let Inner { storage, stored, expired, pardons, known, accepted, downloads, .. } = &mut *self.lock();
         let place = storage.place(address);
         let before = place.files.clone();
         let outcome = body(place);
@@ -249,8 +249,13 @@ impl Repositories<'_> {
         }
         for id in before.whole().difference(&after.whole()) {
             let snapshot = &before.backups[id].snapshot;
+            // restic cannot read and forget under one lock, so a damaged backup may heal just before an ordered deletion.
+            let is_ordered = pardons.get(&place_of(address)).is_some_and(|open| *open > 0);
+            if is_ordered && matches!(&what, Change::Forget { whole_when_listed } if !whole_when_listed.contains(id)) {
+                continue;
+            }
             expired.insert(snapshot.short_id());
-            if !matches!(what, Change::Forget) || !is_expired(stored, *id) {
+            if !matches!(what, Change::Forget { .. }) || !is_expired(stored, *id) {
                 self.violations.add(DESTROYS, format!("{what:?} has destroyed {snapshot:?}"));
             } else if downloads.contains(&snapshot.id) {
                 self.violations.add(DESTROYS, format!("{snapshot:?} was forgotten during its restore"));

@@ -20,56 +20,78 @@ const RESTORE_PATIENCE: Duration = Duration::from_secs(30);
 /// Each try costs restic half a second of CPU time for its key.
 const PAUSES: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(15));
 
+/// How long one command has waited.
+pub(super) struct LockWait {
+    pauses: Backoff,
+    waited: Duration,
+}
+
+impl Default for LockWait {
+    fn default() -> Self {
+        Self { pauses: PAUSES, waited: Duration::ZERO }
+    }
+}
+
 impl<R: Restic + Process> Session<'_, R> {
     /// Runs a command that adds or deletes, once no other client's lock is in its way.
     ///
     /// # Errors
     /// Those of the command, or the lock has stayed for too long.
     pub async fn with_lock<T, F: Future<Output = Result<T>>>(&mut self, command: impl Fn() -> F) -> Result<T> {
-        let mut pauses = PAUSES;
-        let mut waited = Duration::ZERO;
-        let outcome = loop {
-            let holder = match command().await {
-                Err(Error::Locked(holder)) => quoted(&holder),
-                outcome => break outcome,
-            };
-            if waited >= PATIENCE {
-                break failed(format!(
-                    "the repository is still locked by {holder}, after {} hours",
-                    waited.as_secs() / 3_600
-                ));
+        let mut wait = LockWait::default();
+        loop {
+            let outcome = command().await;
+            if let Some(outcome) = self.settle(outcome, &mut wait).await {
+                return outcome;
             }
-            if holder != self.report.waits_for {
-                sometimes!("a command of restic waited for a lock");
-                self.restic.say(&format!(
-                    "waiting for the repository's lock, which {holder} has; if that process is dead, its lock expires within \
-                     {} minutes",
-                    LOCK_EXPIRY.as_secs() / 60
-                ));
-                self.update(|report| report.waits_for.clone_from(&holder));
-            }
-            match self.remove_dead_locks().await {
-                Ok(true) => {}
-                Ok(false) => {
-                    sometimes!("a dead client's lock was left to the operator");
-                    break failed(format!(
-                        "the repository is locked by {holder}, and a lock has expired. This node may not change its host \
-                         name, so removing that lock could remove live ones too. When no other client is at work, run: \
-                         restic unlock"
-                    ));
-                }
-                // The lock stays, and is named. Its holder may also have replaced it while it was being read.
-                Err(error) if waited.is_zero() => {
-                    self.restic.say(&format!("warning: cannot examine the locks: {error}"))
-                }
-                Err(_) => {}
-            }
-            let pause = pauses.fail();
-            self.restic.pause(pause).await?;
-            waited += pause;
+        }
+    }
+
+    /// Takes the outcome of one try of a command. Returns `None`, after a pause, if the command is to be repeated.
+    pub(super) async fn settle<T>(&mut self, outcome: Result<T>, wait: &mut LockWait) -> Option<Result<T>> {
+        let outcome = match outcome {
+            Err(Error::Locked(holder)) => match self.wait_for(quoted(&holder), wait).await {
+                Ok(()) => return None,
+                Err(error) => Err(error),
+            },
+            outcome => outcome,
         };
         self.update(|report| report.waits_for.clear());
-        outcome
+        Some(outcome)
+    }
+
+    async fn wait_for(&mut self, holder: String, wait: &mut LockWait) -> Result<()> {
+        if wait.waited >= PATIENCE {
+            let hours = wait.waited.as_secs() / 3_600;
+            return failed(format!("the repository is still locked by {holder}, after {hours} hours"));
+        }
+        if holder != self.report.waits_for {
+            sometimes!("a command of restic waited for a lock");
+            self.restic.say(&format!(
+                "waiting for the repository's lock, which {holder} has; if that process is dead, its lock expires within {} \
+                 minutes",
+                LOCK_EXPIRY.as_secs() / 60
+            ));
+            self.update(|report| report.waits_for.clone_from(&holder));
+        }
+        match self.remove_dead_locks().await {
+            Ok(true) => {}
+            Ok(false) => {
+                sometimes!("a dead client's lock was left to the operator");
+                return failed(format!(
+                    "the repository is locked by {holder}, and a lock has expired. This node may not change its host name, \
+                     so removing that lock could remove live ones too. When no other client is at work, run: restic unlock"
+                ));
+            }
+            // The lock stays, and is named. Its holder may also have replaced it while it was being read.
+            Err(error) if wait.waited.is_zero() => {
+                self.restic.say(&format!("warning: cannot examine the locks: {error}"))
+            }
+            Err(_) => {}
+        }
+        let pause = wait.pauses.fail();
+        wait.waited += pause;
+        self.restic.pause(pause).await
     }
 
     /// Removes the locks that have expired. Returns false if there are some, and this node cannot do that safely.

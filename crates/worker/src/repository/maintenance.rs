@@ -9,16 +9,21 @@
 //! A repair is never automatic. [`MaintenanceMode::Repair`] deletes no backup, and [`MaintenanceMode::DeleteDamaged`] only
 //! one that has failed to restore because of wrong or missing data.
 
+use std::collections::BTreeSet;
+
 use cairn_model::io::restic::{Error, Findings, Process, Reading, Restic, Result, Snapshot};
 use cairn_model::limits::DATA_SHARES;
 use cairn_model::proto::v1::repository_damage::Remedy;
 use cairn_model::proto::v1::{ExpectedBackups, MaintenanceMode, RepositoryDamage, StoredBackup};
 use cairn_model::rules::repository::maintenance::describe_damage;
 
+use super::locks::LockWait;
 use super::{Session, failed, quoted};
 
 /// How many files a remedy names. Their paths have up to 74 bytes.
 const FILES_NAMED_MAX: usize = 4;
+/// Each id takes 65 bytes of the command line.
+const IDS_AT_ONCE_MAX: usize = 1_000;
 
 /// What one maintenance is to check.
 pub struct Check<'a> {
@@ -160,25 +165,12 @@ impl<R: Restic + Process> Session<'_, R> {
             return Ok(Some(findings));
         }
         let mut own = self.list().await?.snapshots;
+        let seen = own.iter().map(|snapshot| snapshot.id.clone()).collect();
         own.retain(|snapshot| (check.is_own)(snapshot));
         restic.say(&format!("reading each of {} backups", own.len()));
-        let mut damaged = Vec::new();
-        for snapshot in own {
-            match restic.read_through(&snapshot).await {
-                Ok(()) => {}
-                Err(Error::Damaged(why)) => {
-                    restic.say(&format!(
-                        "backup {} of {} cannot be restored: {why}",
-                        snapshot.short_id(),
-                        snapshot.host
-                    ));
-                    damaged.push(snapshot.id);
-                }
-                Err(error) => return Err(error),
-            }
-        }
+        let damaged = self.unrestorable(own).await?;
         sometimes!(!damaged.is_empty(), "damaged backups were deleted");
-        self.forget(&damaged).await?;
+        self.forget_damaged(damaged, seen).await?;
         // restic refuses to prune while a snapshot lacks data.
         if let Some(findings) = self.confirmed(Reading::Structure).await? {
             return Ok(Some(findings));
@@ -186,6 +178,48 @@ impl<R: Restic + Process> Session<'_, R> {
         restic.say("pruning");
         self.with_lock(|| restic.prune(true)).await?;
         self.read(Reading::All).await
+    }
+
+    /// Reads backups, and returns those that lack data.
+    async fn unrestorable(&self, snapshots: Vec<Snapshot>) -> Result<Vec<Snapshot>> {
+        let mut damaged = Vec::new();
+        for snapshot in snapshots {
+            match self.restic.read_through(&snapshot).await {
+                Ok(()) => {}
+                Err(Error::Damaged(why)) => {
+                    let (id, host) = (snapshot.short_id(), &snapshot.host);
+                    self.restic.say(&format!("backup {id} of {host} cannot be restored: {why}"));
+                    damaged.push(snapshot);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(damaged)
+    }
+
+    /// The deletion waits for the backups that run, and those may heal the damaged ones. So it reads these again whenever the
+    /// repository has a snapshot that is not in `seen`.
+    async fn forget_damaged(&mut self, mut damaged: Vec<Snapshot>, mut seen: BTreeSet<String>) -> Result<()> {
+        let ids_of = |snapshots: &[Snapshot]| Vec::from_iter(snapshots.iter().map(|snapshot| snapshot.id.clone()));
+        self.give_up(&ids_of(&damaged)).await?;
+        let (mut wait, mut deleted) = (LockWait::default(), Vec::new());
+        while !damaged.is_empty() {
+            let present = BTreeSet::from_iter(self.restic.snapshot_ids().await?);
+            damaged.retain(|snapshot| present.contains(&snapshot.id));
+            if !present.is_subset(&seen) {
+                self.restic.say("reading the damaged backups again, because a new one may have healed them");
+                damaged = self.unrestorable(damaged).await?;
+                seen = present;
+            }
+            let some = ids_of(&damaged[..damaged.len().min(IDS_AT_ONCE_MAX)]);
+            let outcome = if some.is_empty() { Ok(()) } else { self.restic.forget(&some).await };
+            if let Some(outcome) = self.settle(outcome, &mut wait).await {
+                outcome.map_err(cannot_delete)?;
+                damaged.drain(..some.len());
+                deleted.extend(some);
+            }
+        }
+        self.confirm_deleted(&deleted).await
     }
 
     async fn diagnose(&self, findings: Findings, mode: MaintenanceMode) -> Result<RepositoryDamage> {
@@ -216,34 +250,33 @@ impl<R: Restic + Process> Session<'_, R> {
     /// A command has failed, or the storage forbids deletions.
     pub async fn expire(&mut self, ids: &[String]) -> Result<()> {
         let restic = self.restic;
-        self.forget(ids).await?;
+        self.give_up(ids).await?;
+        for some in ids.chunks(IDS_AT_ONCE_MAX) {
+            self.with_lock(|| restic.forget(some)).await.map_err(cannot_delete)?;
+        }
+        self.confirm_deleted(ids).await?;
         // An earlier maintenance may have been stopped between the two steps, so this does not depend on `ids`.
         restic.say("pruning");
         self.with_lock(|| restic.prune(false)).await
     }
 
     /// `forget --prune` of restic 0.18 would delete the data of a snapshot that the storage has refused to delete.
-    async fn forget(&mut self, ids: &[String]) -> Result<()> {
-        const HINT: &str =
-            "If the storage forbids deletions, keep all backups, and let another client delete the old ones";
-        /// Each id takes 65 bytes of the command line.
-        const IDS_AT_ONCE_MAX: usize = 1_000;
-        let restic = self.restic;
+    async fn confirm_deleted(&self, ids: &[String]) -> Result<()> {
         if ids.is_empty() {
             return Ok(());
         }
-        self.give_up(ids).await?;
-        for some in ids.chunks(IDS_AT_ONCE_MAX) {
-            match self.with_lock(|| restic.forget(some)).await {
-                Ok(()) => {}
-                Err(Error::DeletionRefused(why)) => return failed(format!("cannot delete old backups: {why}. {HINT}")),
-                Err(error) => return failed(format!("cannot delete old backups: {error}")),
-            }
+        if let Some(id) = self.restic.snapshot_ids().await?.iter().find(|id| ids.contains(id)) {
+            return Err(cannot_delete(Error::DeletionRefused(format!("{id:.8} is still there"))));
         }
-        if let Some(id) = restic.snapshot_ids().await?.iter().find(|id| ids.contains(id)) {
-            return failed(format!("cannot delete old backups: {id:.8} is still there. {HINT}"));
-        }
-        restic.say(&format!("deleted {} {}", ids.len(), if ids.len() == 1 { "backup" } else { "backups" }));
+        self.restic.say(&format!("deleted {} {}", ids.len(), if ids.len() == 1 { "backup" } else { "backups" }));
         Ok(())
+    }
+}
+
+fn cannot_delete(error: Error) -> Error {
+    const HINT: &str = "If the storage forbids deletions, keep all backups, and let another client delete the old ones";
+    match error {
+        Error::DeletionRefused(why) => Error::Failed(format!("cannot delete old backups: {why}. {HINT}")),
+        error => Error::Failed(format!("cannot delete old backups: {error}")),
     }
 }
