@@ -12,6 +12,7 @@ use cairn_model::proto::v1::{
     CopyRole, FreeCachesReply, Manifest, VolumeContents, VolumeCopy, VolumeFile, VolumeSnapshot,
 };
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::blobs::SimBlobs;
 use super::shim::AttemptDir;
@@ -192,8 +193,9 @@ impl Volumes for SimVolumes {
         let volumes = self.lock();
         let Volume { image, manifest, .. } = volumes.get(name).ok_or_else(not_found)?;
         let (file, offset) = (image.to_file(), offset.max(HOLE_BYTES as u64));
-        // Some moves meet a bad sector at every try, and must be abandoned.
-        if manifest.role() == CopyRole::Outgoing && manifest.generation % 17 == 0 && offset == file.len() as u64 - 1 {
+        // Some moves meet a bad sector at every try, and must be abandoned. The hash keeps a loop of moves from meeting one each time.
+        let has_bad_sector = xxh3_64(&manifest.generation.to_le_bytes()).is_multiple_of(17);
+        if manifest.role() == CopyRole::Outgoing && has_bad_sector && offset == file.len() as u64 - 1 {
             return Err(io::Error::other("input/output error"));
         }
         Ok(file.get(offset as usize).map(|byte| (offset, Bytes::copy_from_slice(&[*byte]))))
