@@ -38,13 +38,14 @@ const STORED_AS_JSON: [&str; 23] = [
 ];
 
 /// Messages and oneofs that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
-const HASHED: [&str; 32] = [
+const HASHED: [&str; 33] = [
     "Attempt",
     "AttemptProgress",
     "AttemptProgress.end",
     "BackupWork",
     "CallOutcome",
     "ChangeInstances",
+    "ExpectedBackups",
     "Head",
     "HeardReply",
     "Hold",

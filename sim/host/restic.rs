@@ -221,7 +221,7 @@ impl SimRestic {
         self.work(if is_large { 8_000 } else { 1_500 }).await;
 
         let id = self.repositories().storage(|storage| storage.next_id());
-        let snapshot = Snapshot { id: hex(id), host: host.into(), at_ms, tags: tags.into() };
+        let snapshot = Snapshot { id: hex(id), host: host.into(), at_ms, tags: tags.into(), original: None };
         let outcome = self.still_open(key).map(|()| {
             self.place(|place| {
                 place.files.index.extend(packs);

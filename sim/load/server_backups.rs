@@ -251,6 +251,9 @@ impl Operator {
             };
             let (accepts_repository, forgets_missing) =
                 (text.contains("--new-repository"), text.contains("--forget-missing"));
+            if forgets_missing && !accepts_repository {
+                self.await_backup(member).await?;
+            }
             self.maintain(member, MaintainBackups { id: 0, mode: mode.into(), accepts_repository, forgets_missing })
                 .await?;
             texts.push(text);
@@ -276,7 +279,7 @@ impl Operator {
         }
     }
 
-    /// `cairn snapshot download --at`, with the time of a backup that is lost. Its successor shows that it was there.
+    /// `cairn snapshot download --at`, with the time of each lost backup whose member has an earlier and a later one.
     async fn check_download(&mut self) -> Result<(), BoxError> {
         let ledger = &self.cluster.world.ledger;
         let listener = Listener { say: Arc::new(|_| {}), publish: Box::new(|_| {}) };
@@ -289,19 +292,21 @@ impl Operator {
             let Some(host) = listing.snapshots.iter().map(|it| &it.host).find(|host| is_of(member, host)) else {
                 continue;
             };
-            for pair in self.repositories().backups_of(host).windows(2) {
-                let [lost, successor] = pair else { continue };
+            let mut stored = self.repositories().backups_of(host);
+            stored.retain(|backup| !backup.snapshot.tag("name").ends_with("incomplete"));
+            let (Some(first), Some(last)) = (stored.iter().position(is_listed), stored.iter().rposition(is_listed))
+            else {
+                continue;
+            };
+            for lost in stored[first..last].iter().filter(|backup| !is_listed(backup) && backup.key == stored[last].key)
+            {
                 let id = lost.snapshot.short_id();
-                if is_listed(lost)
-                    || !is_listed(successor)
-                    || lost.key != successor.key
-                    || !self.repositories().is_promised(&id)
-                {
+                if !self.repositories().is_promised(&id) {
                     continue;
                 }
                 let wanted = Wanted { until_ms: Some(lost.snapshot.at_ms), ..Wanted::default() };
                 let Ok(chosen) = wanted.choose(&listing, |at_ms| at_ms.to_string()) else { continue };
-                if chosen.snapshot.at_ms < lost.captured.0 && chosen.lost.is_none() {
+                if chosen.snapshot.at_ms < lost.captured.0 && chosen.warnings.is_empty() {
                     ledger
                         .violations
                         .add("a restore takes no older backup in silence", format!("{id} of {host} is gone"));

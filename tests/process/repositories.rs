@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use age::secrecy::ExposeSecret as _;
 use serde_json::Value;
 
-use super::running::{Running, node, text, until};
+use super::running::{PATIENCE, Running, node, text, until};
 use super::volume_backups::Site;
 
 /// Writes 1 MB of random data once, and changes nothing afterwards.
@@ -49,8 +49,9 @@ fn backed_up(keep: u32) -> (Site, PathBuf) {
 }
 
 fn create_repository(path: &Path) {
-    let script =
-        "cp -r \"$0\" \"$1\"; cd \"$1\"; mkdir data index snapshots; chown -R nobody:nogroup .; chmod -R g+rwXs .";
+    // restic would make a missing directory below `data` writable only for its own user.
+    let script = "cp -r \"$0\" \"$1\"; cd \"$1\"; mkdir data index snapshots $(printf 'data/%02x ' $(seq 0 255)); \
+                  chown -R nobody:nogroup .; chmod -R g+rwXs .";
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/repository");
     succeed(Command::new("sh").args(["-ec", script, source]).arg(path));
 }
@@ -104,9 +105,12 @@ fn other_client(repository: &Path, user: &str) -> (Child, PathBuf) {
     let locks = repository.join("locks");
     let before = files(&locks);
     let mut command = Command::new("setpriv");
-    command.args(["--reuid", user, "restic", "--no-cache", "backup", "--stdin", "--quiet", "--repo"]).arg(repository);
+    command.args(["--reuid", user, "--regid=nogroup", "--clear-groups"]);
+    command.args(["restic", "--no-cache", "backup", "--stdin", "--quiet", "--repo"]).arg(repository);
     let child = command.env("RESTIC_PASSWORD", "sesame").current_dir("/").stdin(Stdio::piped()).spawn().unwrap();
-    let taken = || files(&locks).into_iter().find(|path| !before.contains(path));
+    // restic makes the file read-only last.
+    let is_written = |path: &PathBuf| path.metadata().is_ok_and(|metadata| metadata.permissions().readonly());
+    let taken = || files(&locks).into_iter().find(|path| !before.contains(path) && is_written(path));
     until("the lock is taken", || taken().is_some());
     (child, taken().unwrap())
 }
@@ -126,11 +130,13 @@ fn flip_a_byte(path: &Path) {
 /// Starts a command, and returns once it has said `words`.
 fn spawn_until(mut command: Command, words: &str) -> Child {
     let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
-    let mut said = Vec::new();
-    let has_said = lines.by_ref().inspect(|line| said.push(line.clone())).any(|line| line.contains(words));
-    assert!(has_said, "{command:?}: {said:?}");
-    std::thread::spawn(move || lines.for_each(|line| println!("{line}")));
+    let lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let (sender, received) = std::sync::mpsc::channel();
+    std::thread::spawn(move || lines.for_each(|line| drop(sender.send(line))));
+    let mut said = Vec::<String>::new();
+    while !said.last().is_some_and(|line| line.contains(words)) {
+        said.push(received.recv_timeout(PATIENCE).unwrap_or_else(|_| panic!("{command:?}: {said:?}")));
+    }
     child
 }
 
@@ -216,6 +222,8 @@ fn a_restore_takes_an_older_backup_only_by_its_id() {
     site.says(1, "volume restore db/0", &option);
     fs::remove_file(&newer).unwrap();
     site.says(1, "volume restore db/0", &option);
+    until_problem(&site, "has lost the backup");
+    site.says(1, "volume maintain db/0 --forget-missing", "make sure that there is a newer backup");
     site.cairn(0, &format!("volume restore db/0 {option}"));
 }
 
@@ -257,6 +265,31 @@ fn a_dead_lock_is_removed_and_a_live_one_delays_only_the_deletions() {
 
     finish(live);
     assert!(maintenance.wait().unwrap().success());
+}
+
+#[test]
+fn a_lock_that_the_user_of_tasks_cannot_read_keeps_the_prune_away() {
+    let (site, repository) = backed_up(1);
+    fs::remove_file(files(&repository.join("locks")).remove(0)).unwrap();
+    site.cairn(0, "volume backup db/0");
+    let (live, live_lock) = other_client(&repository, "root");
+    fs::set_permissions(&live_lock, fs::Permissions::from_mode(0o400)).unwrap();
+    let mut maintenance = spawn_until(site.command("volume maintain db/0"), "whose lock this user cannot read");
+    assert_eq!(files(&repository.join("snapshots")).len(), 2);
+    finish(live);
+    assert!(maintenance.wait().unwrap().success());
+}
+
+#[test]
+fn a_backup_to_which_restic_has_given_another_id_is_not_lost() {
+    let (site, repository) = backed_up(1);
+    fs::remove_file(files(&repository.join("locks")).remove(0)).unwrap();
+    let mut command = Command::new("restic");
+    command.args(["--no-cache", "tag", "--add", "audited", "--repo"]).arg(&repository);
+    succeed(command.env("RESTIC_PASSWORD", "sesame"));
+    site.cairn(0, "volume restore db/0 --as copy/0");
+    site.cairn(0, "volume maintain db/0");
+    until_no_problem(&site);
 }
 
 #[test]

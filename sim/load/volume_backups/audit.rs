@@ -173,9 +173,21 @@ impl Audit<'_> {
         self.compare(began).await?;
         if rng.chance(500) {
             self.bring_back().await?;
+        } else if repositories.is_promised(&self.newest()) {
+            self.expect_newest_to_stay_missed().await?;
         }
         repositories.storage(|storage| storage.place(self.address).repair());
         self.follow_remedies(mishap).await
+    }
+
+    /// A job that accepts another client's deletions must not hide the loss of the newest backup.
+    async fn expect_newest_to_stay_missed(&self) -> Result<(), BoxError> {
+        self.maintain_with(MaintainRepository { forgets_missing: true, ..self.request(MaintenanceMode::Routine) })
+            .await?;
+        if !self.ledger.repositories().restores(self.address, &self.newest()) && self.problems().await?.is_empty() {
+            self.ledger.violations.add("the loss of the newest backup stays a problem", self.owner.to_owned());
+        }
+        Ok(())
     }
 
     /// Puts the lost snapshots back, which must restore unless the operator has given them up.
@@ -250,7 +262,7 @@ impl Audit<'_> {
         self.run(RunBackup { source: self.owner.into(), until_ms, ..rehearsal }).await
     }
 
-    /// A restore that succeeds must have taken the backup that was meant. One that meets wrong data raises a problem.
+    /// A restore that succeeds must have taken the backup that was meant. One that meets wrong data or a loss raises a problem.
     async fn expect_no_older_restore(&self, mishap: Mishap, rng: &mut RngStream) -> Result<(), BoxError> {
         let repositories = self.ledger.repositories();
         let mut all = repositories.backups_of(self.owner);
@@ -267,7 +279,7 @@ impl Audit<'_> {
             self.ledger
                 .violations
                 .add("a restore takes no older backup in silence", format!("{meant} does not restore"));
-        } else if [Mishap::PackRots, Mishap::IndexRots].contains(&mishap) && self.problems().await?.is_empty() {
+        } else if ![Mishap::PackIsLost, Mishap::SnapshotRots].contains(&mishap) && self.problems().await?.is_empty() {
             self.ledger.violations.add("damage that a restore meets is a problem", format!("after {mishap:?}"));
         }
         Ok(())
@@ -280,7 +292,7 @@ impl Audit<'_> {
         for _ in 0..REMEDIES_MAX {
             let Some(text) = problems.last() else { break };
             repositories.storage(|storage| storage.follow_by_hand(self.address, text));
-            if text.contains("cairn volume backup") || text.contains("Take one") {
+            if text.contains("cairn volume backup") || text.contains("Take one") || text.contains("a newer backup") {
                 self.back_up().await?;
             }
             if text.contains("--forget-missing") {

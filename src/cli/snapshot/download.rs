@@ -62,11 +62,9 @@ impl Download {
             session.list().await
         };
         let wanted = Wanted { until_ms: self.at, id: self.backup.clone(), cluster: self.cluster.clone() };
-        let Chosen { snapshot, lost } =
+        let Chosen { snapshot, warnings } =
             wanted.choose(&restic::run(list).context(|| "list the backups".into())?, time_text)?;
-        if let Some((id, at_ms)) = lost {
-            tell!("warning: the backup {id} of {} is gone, so this takes an older one", time_text(at_ms));
-        }
+        warnings.iter().for_each(|warning| tell!("warning: {warning}"));
         tell!("downloading the backup of {}", time_text(snapshot.at_ms));
 
         let download =

@@ -51,8 +51,8 @@ impl Depth {
 pub(crate) fn verification_text(state: &Maintenance) -> String {
     let checked = time_text(state.checked_ms);
     match state.verified_ms() {
+        _ if state.damage.is_some() => "the repository is damaged".into(),
         _ if state.checked_ms == 0 => "the repository has not been checked yet".into(),
-        _ if state.damage.is_some() => format!("the check of {checked} has found damage"),
         Some(since) => {
             format!("the repository was checked at {checked}; all its data was read since {}", time_text(since))
         }

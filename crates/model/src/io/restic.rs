@@ -17,10 +17,10 @@ pub enum Error {
     /// The storage has answered that the repository's `config` does not exist. A refused read is never this.
     #[error("{0}")]
     Absent(String),
-    /// Another client's lock conflicts with the command's. The text names that client.
+    /// Another client's lock conflicts with the command's, or cannot be read. The text names that client.
     #[error("the repository is locked by {0}")]
     Locked(String),
-    /// The storage has refused the command's own lock, as it does for read-only credentials. Or another lock cannot be read.
+    /// The storage has refused the command's own lock, as it does for read-only credentials. Or another lock is invalid.
     #[error("{0}")]
     LockRefused(String),
     /// Data was read and is wrong, or the index does not have it. A refused read is never this.
@@ -51,12 +51,19 @@ pub struct Snapshot {
     pub at_ms: u64,
     /// Its tags.
     pub tags: Vec<String>,
+    /// Its first id, if `restic tag` or `restic copy` has given it another.
+    pub original: Option<String>,
 }
 
 impl Snapshot {
     /// The id as users see it.
     pub fn short_id(&self) -> String {
         format!("{:.8}", self.id)
+    }
+
+    /// Whether it has or once had an id that begins like this.
+    pub fn is(&self, short_id: &str) -> bool {
+        self.id.starts_with(short_id) || self.original.as_ref().is_some_and(|id| id.starts_with(short_id))
     }
 
     /// Whether it has a tag.

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use cairn_model::error::Fault;
 use cairn_model::io::restic::Snapshot;
-use cairn_model::rules::repository::is_id;
 use cairn_worker::repository::Listing;
 
+use super::gaps::{self, Gap};
 use super::repository::TAG;
 
 /// What the operator has asked for. Without any of these, it is the newest backup.
@@ -24,8 +24,8 @@ pub struct Wanted {
 pub struct Chosen {
     /// Its snapshot.
     pub snapshot: Snapshot,
-    /// The short id and the time of a newer one that would match, and is gone.
-    pub lost: Option<(String, u64)>,
+    /// Why the operator may have meant another.
+    pub warnings: Vec<String>,
 }
 
 fn cluster_of(snapshot: &Snapshot) -> &str {
@@ -35,12 +35,6 @@ fn cluster_of(snapshot: &Snapshot) -> &str {
 /// A restored cluster inherits the first half of its id.
 fn lineage_of(snapshot: &Snapshot) -> String {
     format!("{:.8}", cluster_of(snapshot))
-}
-
-/// The short id and the time of the backup that its member had stored before this one.
-fn previous_of(snapshot: &Snapshot) -> Option<(String, u64)> {
-    let (id, at_ms) = snapshot.tag("previous").split_once('-').filter(|(id, _)| is_id(id))?;
-    Some((id.into(), at_ms.parse().ok()?))
 }
 
 impl Wanted {
@@ -65,13 +59,16 @@ impl Wanted {
                 Vec::from_iter(each).join(", ").replace(char::is_control, " ")
             )));
         }
-        match (all.pop(), listing.doubt()) {
+        match (all.last().copied(), listing.doubt()) {
             (Some(newest), Some(doubt)) if self.id.is_none() => Err(Fault::new(format!(
                 "{doubt}, and may be a newer backup. To take that of {}, give --backup {}",
                 time_text(newest.at_ms),
                 newest.short_id()
             ))),
-            (Some(newest), _) => Ok(Chosen { snapshot: newest.clone(), lost: self.lost_after(newest, listing) }),
+            (Some(newest), _) => {
+                let warnings = [self.loss(newest, listing, time_text), rival(newest, &all, time_text)];
+                Ok(Chosen { snapshot: newest.clone(), warnings: warnings.into_iter().flatten().collect() })
+            }
             (None, _) => Err(Fault::new(
                 "the repository has no such backup of a cluster; see: restic snapshots --tag cairn-cluster",
             )),
@@ -82,14 +79,72 @@ impl Wanted {
         self.until_ms.is_none_or(|until_ms| at_ms <= until_ms)
     }
 
-    /// Each snapshot names the one before it. Nothing names the last backup of a member.
-    fn lost_after(&self, chosen: &Snapshot, listing: &Listing) -> Option<(String, u64)> {
-        if self.id.is_some() {
-            return None;
-        }
-        let related = listing.snapshots.iter().filter(|it| lineage_of(it) == lineage_of(chosen));
-        let newer = related.filter_map(previous_of).filter(|(_, at_ms)| *at_ms > chosen.at_ms);
-        let is_gone = |id: &String| listing.snapshots.iter().all(|snapshot| !snapshot.id.starts_with(id));
-        newer.filter(|(id, at_ms)| self.is_old_enough(*at_ms) && is_gone(id)).max_by_key(|(_, at_ms)| *at_ms)
+    /// Warns if a backup is gone that may have matched, and is newer than the chosen one.
+    fn loss(&self, chosen: &Snapshot, listing: &Listing, time_text: fn(u64) -> String) -> Option<String> {
+        let may_match = |gap: &Gap<'_>| {
+            let is_of_cluster = self.cluster.as_ref().is_none_or(|id| cluster_of(gap.before) == id);
+            let is_related = is_of_cluster && lineage_of(gap.before) == lineage_of(chosen);
+            self.id.is_none() && is_related && gap.lost.at_ms > chosen.at_ms && self.is_old_enough(gap.before.at_ms)
+        };
+        let Gap { before, lost } = gaps::find(listing).into_iter().find(may_match)?;
+        Some(format!(
+            "the backup {} of {} is gone, and perhaps others since {}; so this may be an older one than you have asked for",
+            lost.id,
+            time_text(lost.at_ms),
+            time_text(before.at_ms)
+        ))
+    }
+}
+
+/// Warns if a restored cluster has run beside its original, as in a rehearsal. `all` are the backups that match.
+fn rival(chosen: &Snapshot, all: &[&Snapshot], time_text: fn(u64) -> String) -> Option<String> {
+    let first = all.iter().find(|it| cluster_of(it) == cluster_of(chosen))?;
+    let other = all.iter().rfind(|it| cluster_of(it) != cluster_of(chosen) && it.at_ms > first.at_ms)?;
+    let text = format!(
+        "this backup is of the cluster {}, and the cluster {} has run beside that, with a last backup at {}; --cluster \
+         chooses one",
+        cluster_of(chosen),
+        cluster_of(other),
+        time_text(other.at_ms)
+    );
+    Some(text.replace(char::is_control, " "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each backup has its time as its id.
+    fn warnings(backups: &[(&str, u64, u64)], wanted: &Wanted) -> Vec<String> {
+        let snapshot = |(cluster, at_ms, previous): &(&str, u64, u64)| Snapshot {
+            id: format!("{at_ms:08}"),
+            host: format!("cairn-aaaaaaaa{cluster}-1"),
+            at_ms: *at_ms,
+            tags: vec![
+                TAG.into(),
+                format!("name=cairn-aaaaaaaa{cluster}-1-x"),
+                format!("previous={previous:08}-{previous}"),
+            ],
+            original: None,
+        };
+        let listing = Listing { snapshots: backups.iter().map(snapshot).collect(), unreadable: Vec::new() };
+        wanted.choose(&listing, |at_ms| at_ms.to_string()).unwrap().warnings
+    }
+
+    #[test]
+    fn a_gap_is_named_only_if_it_may_have_had_the_wanted_backup() {
+        // Those of 20 and 30 are lost, and that of 5 has expired.
+        let backups = [("a", 10, 5), ("a", 40, 30), ("a", 50, 40)];
+        let count = |until_ms| warnings(&backups, &Wanted { until_ms, ..Wanted::default() }).len();
+        assert_eq!([Some(25), Some(35), Some(45), None].map(count), [1, 1, 0, 0]);
+    }
+
+    #[test]
+    fn a_restored_cluster_is_named_only_if_it_has_run_beside_its_original() {
+        let in_turn = [("a", 10, 5), ("b", 40, 30)];
+        assert_eq!(warnings(&in_turn, &Wanted::default()), [""; 0]);
+        assert_eq!(warnings(&in_turn, &Wanted { cluster: Some("aaaaaaaaa".into()), ..Wanted::default() }), [""; 0]);
+        let side_by_side = [("b", 10, 0), ("a", 20, 0), ("b", 30, 10)];
+        assert!(warnings(&side_by_side, &Wanted::default())[0].contains("aaaaaaaaa has run beside"));
     }
 }

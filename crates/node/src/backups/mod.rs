@@ -9,9 +9,11 @@
 //! | [`repository`] | a repository of restic as the schedule's [`Archive`] |
 //! | `known` | what the server remembers of that repository |
 //! | `upkeep` | its maintenance |
+//! | `gaps` | the losses that the snapshots themselves show |
 //! | [`choice`] | which backup `cairn snapshot download` takes |
 
 pub mod choice;
+mod gaps;
 mod known;
 pub mod repository;
 mod upkeep;

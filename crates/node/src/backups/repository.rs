@@ -1,7 +1,7 @@
 //! A repository of restic as the archive of a server's scheduled backups.
 //!
 //! A snapshot's host is the cluster and the member. Its tags are [`TAG`], `name=NAME` and, from 0.6 on, `previous=ID-MILLISECONDS`
-//! for the member's backup before it. That is a stored format.
+//! for the member's last complete backup before it. That is a stored format.
 
 #![allow(async_fn_in_trait)] // as in `cairn_model::io::restic`
 
@@ -15,7 +15,7 @@ use cairn_worker::repository::Session;
 
 use super::known::Known;
 pub use super::upkeep::Upkeep;
-use super::{Archive, Schedule, with_status};
+use super::{Archive, Schedule, gaps, with_status};
 use crate::api::backups::MAINTAIN_COMMAND;
 
 /// The tag of all backups of servers.
@@ -86,8 +86,14 @@ impl Shared {
     /// The catalog's entry for a snapshot, if this member has stored it.
     pub(super) fn describe(&self, snapshot: &Snapshot) -> Option<StoredBackup> {
         let is_own = snapshot.has_tag(TAG) && snapshot.tag("name").starts_with(&self.prefix);
-        is_own.then(|| StoredBackup { id: snapshot.short_id(), at_ms: snapshot.at_ms, ..StoredBackup::default() })
+        is_own.then(|| entry(snapshot.short_id(), snapshot.at_ms, snapshot.tag("name")))
     }
+}
+
+/// A backup's entry in the catalog.
+fn entry(id: String, at_ms: u64, name: &str) -> StoredBackup {
+    let source = if name.ends_with(INCOMPLETE) { INCOMPLETE } else { "" };
+    StoredBackup { id, at_ms, source: source.into(), ..StoredBackup::default() }
 }
 
 /// The schedule's side of a repository.
@@ -139,13 +145,12 @@ impl<S: Storage> InRepository<S> {
         let mut session = Session::new(&restic);
         self.shared.known.open(&mut session, false).await?;
         let mut tags = vec![TAG.to_owned(), format!("name={name}")];
-        let previous = self.shared.known.view(|row| row.catalog.as_ref()?.backups.last().cloned()).flatten();
-        tags.extend(previous.map(|backup| format!("previous={}-{}", backup.id, backup.at_ms)));
+        tags.extend(self.shared.known.view(|row| Some(gaps::tag(row.catalog.as_ref()?.newest("", 0)?))).flatten());
 
         let (host, at_ms) = (self.shared.prefix.trim_end_matches('-'), restic.now().0);
         let stored = session.with_lock(|| self.storage.upload(&restic, files, host, &tags)).await;
         let id = stored.map_err(|error| session.explain_damage(error, MAINTAIN_COMMAND))?;
-        session.note_stored(StoredBackup { id, at_ms, ..StoredBackup::default() });
+        session.note_stored(entry(id, at_ms, name));
         Ok(())
     }
 }

@@ -6,13 +6,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_model::io::restic::{Result, Snapshot};
+use cairn_model::io::restic::{Process as _, Result, Snapshot};
 use cairn_model::proto::v1::{BackupReport, MaintainBackups};
 use cairn_model::rules::repository::maintenance::Outcome;
 use cairn_model::time::WallTime;
 use cairn_worker::repository::Session;
 use cairn_worker::repository::maintenance::Check;
 
+use super::gaps::{self, Gap};
 use super::repository::{INCOMPLETE, Listener, Shared, Storage, TAG};
 use super::{expired, with_status};
 use crate::api::backups::MAINTAIN_COMMAND;
@@ -23,6 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const LINES_KEPT: usize = 32;
 /// The expired backups that may pile up, if `backup_keep` is lower. Each has a whole state, which restic cannot share.
 const EXPIRED_MAX: usize = 24;
+/// How long another server's lost backup keeps this one from pruning. That server may be gone, and never settle it.
+const GAP_PATIENCE: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Maintains a server's repository when that is due or requested.
 pub struct Upkeep<S> {
@@ -100,7 +103,7 @@ impl<S: Storage> Upkeep<S> {
         self.shared.known.open(&mut session, request.accepts_repository).await?;
         let state = self.shared.known.view(|row| row.maintenance.clone()).flatten().unwrap_or_default();
         progress.shares = state.shares(request.mode(), self.now());
-        let outcome = self.check_and_expire(&mut session, request, &progress.shares).await;
+        let outcome = self.check_and_expire(&restic, &mut session, request, &progress.shares).await;
         progress.report = session.report().clone();
         outcome
     }
@@ -122,13 +125,15 @@ impl<S: Storage> Upkeep<S> {
 
     async fn check_and_expire(
         &self,
+        restic: &S::Restic,
         session: &mut Session<'_, S::Restic>,
         request: MaintainBackups,
         shares: &[u32],
     ) -> Result<()> {
         let shared = &*self.shared;
-        let backups =
-            shared.known.view(|row| row.catalog.clone().unwrap_or_default().expected(&row.id, request.forgets_missing));
+        let backups = shared
+            .known
+            .view(|row| row.catalog.clone().unwrap_or_default().expected(&row.id, &[""], request.forgets_missing));
         let check = Check {
             mode: request.mode(),
             shares,
@@ -138,15 +143,26 @@ impl<S: Storage> Upkeep<S> {
             describe: &|snapshot: &Snapshot| shared.describe(snapshot),
             command: MAINTAIN_COMMAND,
         };
-        let Some(mut snapshots) = session.check(&check).await? else { return Ok(()) };
-        snapshots.retain(|snapshot| shared.describe(snapshot).is_some());
+        let Some(listing) = session.check(&check).await? else { return Ok(()) };
+        let mut snapshots = Vec::from_iter(listing.snapshots.iter().filter(|it| shared.describe(it).is_some()));
         let names = snapshots.iter().map(|snapshot| snapshot.tag("name").to_owned()).collect();
         let names = BTreeSet::from_iter(expired(names, &shared.prefix, shared.keep, self.now().0));
         // An incomplete backup is worth keeping only while it is the newest.
         let newest = snapshots.last().map(|snapshot| snapshot.id.clone());
         let is_outdated = |it: &Snapshot| it.tag("name").ends_with(INCOMPLETE) && Some(&it.id) != newest.as_ref();
         snapshots.retain(|snapshot| names.contains(snapshot.tag("name")) || is_outdated(snapshot));
-        let ids = Vec::from_iter(snapshots.into_iter().map(|snapshot| snapshot.id));
-        session.expire(&ids).await
+        let ids = Vec::from_iter(snapshots.into_iter().map(|snapshot| snapshot.id.clone()));
+        session.forget(&ids).await?;
+
+        // That member reports its loss, and its operator may still bring the snapshot back.
+        let is_open = |gap: &&Gap<'_>| {
+            let age = Duration::from_millis(restic.now().0.saturating_sub(gap.lost.at_ms));
+            shared.describe(gap.before).is_none() && age < GAP_PATIENCE
+        };
+        if let Some(gap) = gaps::find(&listing).iter().find(is_open) {
+            restic.say(&format!("not pruning, because the backup {} of another server is gone", gap.lost.id));
+            return Ok(());
+        }
+        session.prune().await
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cairn_model::io::restic::{Process, Restic, Result};
 use cairn_model::limits::CATALOG_FOUND_MAX;
-use cairn_model::proto::v1::MaintenanceMode;
+use cairn_model::proto::v1::{MaintenanceMode, StoredBackup};
 
 use super::maintenance::Check;
 use super::{IDS_NAMED_MAX, Listing, Session, failed};
@@ -18,6 +18,11 @@ fn short(id: &String) -> String {
     format!("{id:.8}")
 }
 
+fn named(ids: &[String]) -> String {
+    let first = ids[..ids.len().min(IDS_NAMED_MAX)].join(", ");
+    if ids.len() > IDS_NAMED_MAX { format!("{first}, … ({} in all)", ids.len()) } else { first }
+}
+
 impl<R: Restic + Process> Session<'_, R> {
     /// Reports the backups that the repository has lost, and those that its catalog lacks.
     pub(super) async fn compare(&mut self, listing: &Listing, check: &Check<'_>) -> Result<()> {
@@ -28,22 +33,29 @@ impl<R: Restic + Process> Session<'_, R> {
             return failed("another repository has appeared at the address".into());
         }
         // These were stored by a version before 0.6, or by a task that was lost before its report arrived.
-        let unknown = listing.snapshots.iter().rev().filter(|it| !self.cataloged.contains(&it.short_id()));
-        let found = Vec::from_iter(unknown.filter_map(check.describe).take(CATALOG_FOUND_MAX));
+        let described = Vec::from_iter(listing.snapshots.iter().rev().filter_map(check.describe));
+        let unknown = described.iter().filter(|backup| !self.cataloged.contains(&backup.id));
+        let found = Vec::from_iter(unknown.take(CATALOG_FOUND_MAX).cloned());
         self.cataloged.extend(found.iter().map(|backup| backup.id.clone()));
 
-        let mut forgotten = Vec::new();
+        let originals = BTreeSet::from_iter(listing.snapshots.iter().flat_map(|it| &it.original).map(short));
+        let mut forgotten = Vec::from_iter(missing.extract_if(.., |id| originals.contains(id)));
+        // A job that accepts its own deletions each night must not hide the loss of the only current backup.
+        let has_successor =
+            |newest: &StoredBackup| described.iter().any(|it| it.source == newest.source && it.at_ms > newest.at_ms);
+        let is_last =
+            |id: &String| check.backups.newest.iter().any(|newest| newest.id == *id && !has_successor(newest));
+        let is_accepted = |id: &mut String| {
+            check.mode == MaintenanceMode::DeleteDamaged || check.backups.forgets_missing && !is_last(id)
+        };
+        let accepted = Vec::from_iter(missing.extract_if(.., is_accepted));
+        if !accepted.is_empty() {
+            self.restic.say(&format!("forgetting the backups that are gone: {}", named(&accepted)));
+        }
+        forgotten.extend(accepted);
         if !missing.is_empty() {
             sometimes!("a maintenance missed a backup");
-            let named = missing[..missing.len().min(IDS_NAMED_MAX)].join(", ");
-            let more =
-                if missing.len() > IDS_NAMED_MAX { format!(", … ({} in all)", missing.len()) } else { String::new() };
-            if check.backups.forgets_missing || check.mode == MaintenanceMode::DeleteDamaged {
-                self.restic.say(&format!("forgetting the backups that are gone: {named}{more}"));
-                forgotten = std::mem::take(&mut missing);
-            } else {
-                self.restic.say(&format!("warning: these backups are gone from the repository: {named}{more}"));
-            }
+            self.restic.say(&format!("warning: these backups are gone from the repository: {}", named(&missing)));
         }
         self.update(|report| {
             report.is_compared = true;

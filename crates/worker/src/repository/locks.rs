@@ -20,6 +20,14 @@ const RESTORE_PATIENCE: Duration = Duration::from_secs(30);
 /// Each try costs restic half a second of CPU time for its key.
 const PAUSES: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(15));
 
+/// What has become of the locks that were in a command's way.
+enum Locks {
+    AreRecent,
+    /// Only those that had expired.
+    WereRemoved,
+    CannotBeRemoved,
+}
+
 /// How long one command has waited.
 pub(super) struct LockWait {
     pauses: Backoff,
@@ -65,18 +73,12 @@ impl<R: Restic + Process> Session<'_, R> {
             let hours = wait.waited.as_secs() / 3_600;
             return failed(format!("the repository is still locked by {holder}, after {hours} hours"));
         }
-        if holder != self.report.waits_for {
-            sometimes!("a command of restic waited for a lock");
-            self.restic.say(&format!(
-                "waiting for the repository's lock, which {holder} has; if that process is dead, its lock expires within {} \
-                 minutes",
-                LOCK_EXPIRY.as_secs() / 60
-            ));
-            self.update(|report| report.waits_for.clone_from(&holder));
-        }
-        match self.remove_dead_locks().await {
-            Ok(true) => {}
-            Ok(false) => {
+        let outlook = match self.remove_dead_locks().await {
+            Ok(Locks::AreRecent) => {
+                format!("; if that process is dead, its lock expires within {} minutes", LOCK_EXPIRY.as_secs() / 60)
+            }
+            Ok(Locks::WereRemoved) => String::new(),
+            Ok(Locks::CannotBeRemoved) => {
                 sometimes!("a dead client's lock was left to the operator");
                 return failed(format!(
                     "the repository is locked by {holder}, and a lock has expired. This node may not change its host name, \
@@ -84,30 +86,33 @@ impl<R: Restic + Process> Session<'_, R> {
                 ));
             }
             // The lock stays, and is named. Its holder may also have replaced it while it was being read.
-            Err(error) if wait.waited.is_zero() => {
-                self.restic.say(&format!("warning: cannot examine the locks: {error}"))
-            }
-            Err(_) => {}
+            Err(Error::Locked(_)) => String::new(),
+            Err(error) => format!("; the locks cannot be examined: {error}"),
+        };
+        if holder != self.report.waits_for {
+            sometimes!("a command of restic waited for a lock");
+            self.restic.say(&format!("waiting for the repository's lock, which {holder} has{outlook}"));
+            self.update(|report| report.waits_for = holder);
         }
         let pause = wait.pauses.fail();
         wait.waited += pause;
         self.restic.pause(pause).await
     }
 
-    /// Removes the locks that have expired. Returns false if there are some, and this node cannot do that safely.
-    async fn remove_dead_locks(&self) -> Result<bool> {
+    /// Removes the locks that have expired.
+    async fn remove_dead_locks(&self) -> Result<Locks> {
         let now = self.restic.now();
         let has_expired = |lock: &Lock| u128::from(now.0.saturating_sub(lock.at.0)) > LOCK_EXPIRY.as_millis();
         if !self.restic.locks().await?.iter().any(has_expired) {
-            return Ok(true);
+            return Ok(Locks::AreRecent);
         }
         if !self.restic.can_hide_host().await {
-            return Ok(false);
+            return Ok(Locks::CannotBeRemoved);
         }
         sometimes!("a dead client's lock was removed");
         self.restic.unlock().await?;
         self.restic.say("removed the expired locks");
-        Ok(true)
+        Ok(Locks::WereRemoved)
     }
 
     /// Runs a command that reads a backup. Its argument says whether it takes a shared lock, which keeps every prune away.

@@ -18,7 +18,7 @@ use cairn_model::proto::v1::{ExpectedBackups, MaintenanceMode, RepositoryDamage,
 use cairn_model::rules::repository::maintenance::describe_damage;
 
 use super::locks::LockWait;
-use super::{Session, failed, quoted};
+use super::{Listing, Session, failed, quoted};
 
 /// How many files a remedy names. Their paths have up to 74 bytes.
 const FILES_NAMED_MAX: usize = 4;
@@ -42,11 +42,11 @@ pub struct Check<'a> {
 }
 
 impl<R: Restic + Process> Session<'_, R> {
-    /// Checks the repository, and reports its damage. Returns its snapshots, the oldest first, unless it is damaged or has lost one.
+    /// Checks the repository, and reports its damage. Returns its snapshots, unless it is damaged or has lost one.
     ///
     /// # Errors
     /// It is damaged, unless a repair has done all that it can. Or a command has failed, and nothing is known.
-    pub async fn check(&mut self, check: &Check<'_>) -> Result<Option<Vec<Snapshot>>> {
+    pub async fn check(&mut self, check: &Check<'_>) -> Result<Option<Listing>> {
         if check.backups.repository_id == self.report.repository_id {
             self.cataloged = check.backups.ids.iter().cloned().collect();
         }
@@ -66,7 +66,7 @@ impl<R: Restic + Process> Session<'_, R> {
         let listing = self.list().await?;
         self.compare(&listing, check).await?;
 
-        let Some(damage) = damage else { return Ok(self.report.missing.is_empty().then_some(listing.snapshots)) };
+        let Some(damage) = damage else { return Ok(self.report.missing.is_empty().then_some(listing)) };
         sometimes!("a maintenance found damage");
         let text = describe_damage(&damage, check.command);
         if check.mode == MaintenanceMode::Repair && damage.remedy() == Remedy::BackUp {
@@ -244,18 +244,25 @@ impl<R: Restic + Process> Session<'_, R> {
         Ok(RepositoryDamage { finding: quoted(&findings.text), remedy: remedy.into(), files, shares: Vec::new() })
     }
 
-    /// Deletes backups, and the data that no other has.
+    /// Deletes the snapshots of backups.
     ///
     /// # Errors
     /// A command has failed, or the storage forbids deletions.
-    pub async fn expire(&mut self, ids: &[String]) -> Result<()> {
+    pub async fn forget(&mut self, ids: &[String]) -> Result<()> {
         let restic = self.restic;
         self.give_up(ids).await?;
         for some in ids.chunks(IDS_AT_ONCE_MAX) {
             self.with_lock(|| restic.forget(some)).await.map_err(cannot_delete)?;
         }
-        self.confirm_deleted(ids).await?;
-        // An earlier maintenance may have been stopped between the two steps, so this does not depend on `ids`.
+        self.confirm_deleted(ids).await
+    }
+
+    /// Deletes the data that no snapshot has. An earlier maintenance may have been stopped before this step, so each does it.
+    ///
+    /// # Errors
+    /// A command has failed.
+    pub async fn prune(&mut self) -> Result<()> {
+        let restic = self.restic;
         restic.say("pruning");
         self.with_lock(|| restic.prune(false)).await
     }

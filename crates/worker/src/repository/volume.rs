@@ -216,6 +216,13 @@ impl<R: Restic + Process> Task<'_, R> {
         self.session.open_to_read(&self.work.expected.clone().unwrap_or_default()).await?;
         self.warn_of_loss();
         let Listing { mut snapshots, unreadable } = self.session.list().await?;
+        if let Some(StoredBackup { id, .. }) = &self.work.newest
+            && !snapshots.iter().any(|snapshot| snapshot.is(id))
+            && !unreadable.iter().any(|other| other.starts_with(id))
+        {
+            self.say(format!("warning: the backup {id} is gone from the repository"));
+            self.session.update(|report| report.missing = vec![id.clone()]);
+        }
         snapshots.retain(|snapshot| snapshot.has_tag(TAG));
         for snapshot in &mut snapshots {
             snapshot.at_ms = captured_ms(snapshot);
@@ -273,13 +280,13 @@ impl<R: Restic + Process> Task<'_, R> {
     fn check_none_is_newer(&self, listing: &Listing, chosen: &Snapshot) -> Result<()> {
         let BackupWork { source, until_ms, newest, .. } = self.work;
         // A cluster that was itself restored knows only an earlier backup, which may have expired since.
-        let is_lost = |newest: &StoredBackup| !chosen.id.starts_with(&newest.id) && chosen.at_ms < newest.at_ms;
+        let is_lost = |newest: &StoredBackup| !chosen.is(&newest.id) && chosen.at_ms < newest.at_ms;
         let why = match (newest, listing.doubt()) {
             (Some(newest), _) if is_lost(newest) => {
                 let which = if *until_ms == 0 { "" } else { " up to that time" };
                 format!("the newest backup of {source}{which}, {}, is gone or cannot be read", newest.id)
             }
-            (Some(newest), Some(doubt)) if chosen.id.starts_with(&newest.id) => {
+            (Some(newest), Some(doubt)) if chosen.is(&newest.id) => {
                 self.say(format!("warning: {doubt}"));
                 return Ok(());
             }
@@ -329,7 +336,7 @@ impl<R: Restic + Process> Task<'_, R> {
             describe: &describe,
             command: &self.maintain_command(),
         };
-        let Some(snapshots) = self.session.check(&check).await? else { return Ok(()) };
+        let Some(Listing { snapshots, .. }) = self.session.check(&check).await? else { return Ok(()) };
         if work.volumes.iter().all(|volume| volume.keep.is_none()) {
             return Ok(());
         }
@@ -345,6 +352,7 @@ impl<R: Restic + Process> Task<'_, R> {
                 }
             }
         }
-        self.session.expire(&expired).await
+        self.session.forget(&expired).await?;
+        self.session.prune().await
     }
 }

@@ -11,7 +11,7 @@ use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{
     BackupPolicy, BackupVerb, JobSpec, MaintainRepository, OutputRecord, RunBackup, Task, TaskPhase, WorkerStatus,
 };
-use cairn_model::rules::repository::address;
+use cairn_model::rules::repository::{address, catalog};
 use cairn_model::rules::{backup, namespace, task};
 use cairn_sdk::client::Client;
 use cairn_worker::repository::volume::Listed;
@@ -76,11 +76,8 @@ pub(super) async fn maintain(
     check_success(client, &task).await?;
     let report = task.backup_report.unwrap_or_default();
     if !report.missing.is_empty() && report.damage.is_none() {
-        let count = report.missing.len();
-        return Err(Failure::Refused(format!(
-            "the repository of {owner} has lost {count} of its backups. No old backups are deleted until this is settled. \
-             Bring the files back if you can. If you cannot, or have run restic forget yourself: cairn volume maintain {owner} --forget-missing"
-        )));
+        let (count, remedy) = (report.missing.len(), catalog::remedy(&format!("cairn volume maintain {owner}")));
+        return Err(Failure::Refused(format!("the repository of {owner} has lost {count} of its backups. {remedy}")));
     }
     let (shares, is_damaged) = (report.read_shares.len(), report.damage.is_some());
     let words = if is_damaged {

@@ -33,11 +33,11 @@ pub(crate) fn become_renamed(command: &[String]) -> i32 {
         std::fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
         rename()
     };
-    let error = match enter() {
-        Ok(()) => std::process::Command::new(&command[0]).args(&command[1..]).exec(),
-        Err(error) => error,
-    };
-    cairn_sys::terminal::stderr::tell(format_args!("cannot run {} under another host name: {error}", command[0]));
+    // The caller explains a refusal. The kernel's own error, such as ENOSPC, would mislead.
+    if enter().is_ok() {
+        let error = std::process::Command::new(&command[0]).args(&command[1..]).exec();
+        cairn_sys::terminal::stderr::tell(format_args!("start {}: {error}", command[0]));
+    }
     1
 }
 

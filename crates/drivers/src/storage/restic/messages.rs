@@ -20,7 +20,7 @@ const TRIES_MAX: u32 = 4;
 /// How restic names some of its requests.
 pub(super) const DELETING: &[&str] = &["Remove(<snapshot/", "Remove(<index/", "Remove(<data/"];
 pub(super) const SAVING_LOCKS: &[&str] = &["Save(<lock/"];
-pub(super) const LOADING_LOCKS: &[&str] = &["Load(<lock/"];
+const LOADING_LOCKS: &str = "Load(<lock/";
 
 /// How each backend answers for a file that does not exist: local, sftp, S3 twice, REST, B2, Google, Azure twice, and Swift.
 const NOT_FOUND: [&str; 10] = [
@@ -166,17 +166,33 @@ impl Messages {
         if has_any(line, &["unable to create lock in backend", "invalid lock file"]) && self.given_up.is_none() {
             self.is_lock_refused = true;
         }
+        // restic 0.14 would go on without that lock after three minutes, and prune the data of its holder's backup.
+        if let Some(id) = id_after(line, LOADING_LOCKS)
+            && !has_any(line, &WRONG_DATA)
+            && self.is_last_try(&id)
+        {
+            self.given_up = Some(text.to_owned());
+            self.holder = Some(format!(
+                "a client whose lock this user cannot read (if no other client is at work, delete the file locks/{id}…)"
+            ));
+        }
         if let Some((request, _)) = line.split_once(" returned error, retrying")
             && self.impatient_with.iter().any(|start| request.starts_with(start))
-            && self.tries.len() < FILES_MAX
+            && self.is_last_try(request)
         {
-            let tries = self.tries.entry(request.to_owned()).or_default();
-            *tries += 1;
-            if *tries >= TRIES_MAX && self.given_up.is_none() {
-                self.is_lock_refused = request.starts_with(SAVING_LOCKS[0]);
-                self.given_up = Some(text.to_owned());
-            }
+            self.is_lock_refused = request.starts_with(SAVING_LOCKS[0]);
+            self.given_up = Some(text.to_owned());
         }
+    }
+
+    /// Counts a refusal of a request, and returns whether the command is to be given up now.
+    fn is_last_try(&mut self, request: &str) -> bool {
+        if self.tries.len() >= FILES_MAX || self.given_up.is_some() {
+            return false;
+        }
+        let tries = self.tries.entry(request.to_owned()).or_default();
+        *tries += 1;
+        *tries >= TRIES_MAX
     }
 
     /// Notes evidence of damage. A line about a request that failed, or is being retried, is none.
@@ -355,6 +371,15 @@ mod tests {
         assert_eq!(error(full), Error::LockRefused(text.into()));
         let invalid = error("invalid lock file: LoadRaw(<lock/2d711642b7>): invalid data returned");
         assert!(matches!(invalid, Error::LockRefused(text) if text.ends_with("--remove-all")));
+    }
+
+    #[test]
+    fn a_lock_that_stays_unreadable_counts_as_held() {
+        for verdict in ["returned error, retrying after 1.3s", "failed"] {
+            let line = format!("Load(<lock/9d646cf9f0>, 0, 0) {verdict}: open /r/locks/ID#: permission denied\n");
+            assert!(!read(&line.repeat(3)).has_given_up());
+            assert!(matches!(error(&line.repeat(4)), Error::Locked(holder) if holder.contains("locks/9d646cf9f0")));
+        }
     }
 
     #[test]

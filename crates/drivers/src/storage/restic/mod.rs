@@ -33,7 +33,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use self::messages::{LOADING_LOCKS, SAVING_LOCKS};
+use self::messages::SAVING_LOCKS;
 use self::process::Call;
 pub use self::process::Interrupt;
 use crate::FreshDir;
@@ -113,6 +113,7 @@ struct ListedSnapshot {
     time: String,
     #[serde(default)]
     tags: Vec<String>,
+    original: Option<String>,
 }
 
 fn wall_time(text: &str) -> Result<WallTime> {
@@ -248,11 +249,11 @@ impl Restic for Program<'_> {
 
     async fn snapshots(&self) -> Result<Vec<Snapshot>> {
         let listed: Option<Vec<ListedSnapshot>> = self.json(&Call::new(&["snapshots", "--json", "--no-lock"]))?;
-        let snapshot = |ListedSnapshot { id, hostname, time, tags }| {
+        let snapshot = |ListedSnapshot { id, hostname, time, tags, original }| {
             if !is_id(&id) {
                 return Err(failure("restic has printed a bad id"));
             }
-            Ok(Snapshot { id, host: hostname, at_ms: wall_time(&time)?.0, tags })
+            Ok(Snapshot { id, host: hostname, at_ms: wall_time(&time)?.0, tags, original })
         };
         listed.unwrap_or_default().into_iter().map(snapshot).collect()
     }
@@ -332,8 +333,8 @@ impl Restic for Program<'_> {
             return Err(failure(format!("the repository has {} locks; at most {LOCKS_MAX} are examined", ids.len())));
         }
         let read = |id: &String| {
-            let call = Call { timeout: Some(OPEN_TIMEOUT), impatient_with: LOADING_LOCKS, ..Call::new(&[]) };
-            let Listed { time } = self.json(&Call { arguments: &["cat", "lock", id, "--no-lock"], ..call })?;
+            let arguments = ["cat", "lock", id, "--no-lock"];
+            let Listed { time } = self.json(&Call { timeout: Some(OPEN_TIMEOUT), ..Call::new(&arguments) })?;
             Ok(Lock { at: wall_time(&time)? })
         };
         ids.iter().map(read).collect()

@@ -35,13 +35,14 @@ impl Catalog {
         }
     }
 
-    /// What a maintenance of the repository with this id must find.
+    /// What a maintenance of the repository with this id must find. `sources` are still backed up to it.
     #[doc(hidden)]
-    pub fn expected(&self, repository_id: &str, forgets_missing: bool) -> ExpectedBackups {
+    pub fn expected(&self, repository_id: &str, sources: &[&str], forgets_missing: bool) -> ExpectedBackups {
         ExpectedBackups {
             repository_id: repository_id.into(),
             ids: self.backups.iter().map(|backup| backup.id.clone()).collect(),
             forgets_missing: forgets_missing || self.is_outdated,
+            newest: sources.iter().filter_map(|source| self.newest(source, 0).cloned()).collect(),
         }
     }
 
@@ -74,9 +75,14 @@ pub fn describe_missing(missing: &MissingBackups, command: &str) -> String {
         count if count == missing.newest.len() => format!("the backups {named}"),
         count => format!("{count} backups, such as {named}"),
     };
+    format!("has lost {what}. {}", remedy(command))
+}
+
+/// What to do about missing backups. `command` starts the repository's maintenance.
+pub fn remedy(command: &str) -> String {
     format!(
-        "has lost {what}. No old backups are deleted until this is settled. Bring the files back if you can. If you cannot, \
-         or have run restic forget yourself: {command} --forget-missing"
+        "No old backups are deleted until this is settled. Bring the files back if you can. Otherwise, and after your own \
+         restic forget, make sure that there is a newer backup, and then: {command} --forget-missing"
     )
 }
 
@@ -100,7 +106,7 @@ mod tests {
         assert_eq!(catalog.newest("a", 0), Some(&backup(9_999, "a")));
 
         let found = Vec::from_iter((0..CATALOG_FOUND_MAX).map(|number| backup(number as u64, &"a".repeat(200))));
-        let mut forgotten = catalog.expected("aa", false).ids;
+        let mut forgotten = catalog.expected("aa", &[], false).ids;
         forgotten.extend(found.iter().map(|backup| backup.id.clone()));
         let report = Some(BackupReport { found, forgotten, ..BackupReport::default() });
         assert_eq!(check_report(&ReportBackup { report, ..ReportBackup::default() }), Ok(()));

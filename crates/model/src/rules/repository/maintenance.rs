@@ -112,11 +112,13 @@ impl Maintenance {
     /// What is wrong, as the end of a sentence about the repository. `command` starts its maintenance.
     #[doc(hidden)]
     pub fn problem(&self, command: &str, now: WallTime) -> Option<String> {
-        if let Some(loss) = self.loss(command) {
-            return Some(loss);
-        }
-        if !self.failure.is_empty() {
-            return Some(format!("has a failed maintenance: {}. To try now: {command}", self.failure));
+        let failure = &self.failure;
+        match self.loss(command) {
+            Some(loss) if failure.is_empty() => return Some(loss),
+            // The remedy of the loss is a maintenance too, and would fail in the same way.
+            Some(loss) => return Some(format!("{loss}. But the last maintenance has failed: {failure}")),
+            None if failure.is_empty() => {}
+            None => return Some(format!("has a failed maintenance: {failure}. To try now: {command}")),
         }
         let unchecked = now.0.saturating_sub(self.checked_ms.max(self.since_ms));
         if unchecked >= millis(MAINTENANCE_OVERDUE) {

@@ -20,19 +20,24 @@ pub(super) fn of(apply: &Apply<'_>, row: &Repository) -> Result<Catalog, Fault> 
 
 /// Records which backups a task has stored, found, missed or forgotten.
 pub(super) fn on_report(apply: &mut Apply<'_>, work: &BackupWork, report: &BackupReport) -> Result<(), Fault> {
-    if report.stored.is_none() && !report.is_compared && report.forgotten.is_empty() {
+    if report.stored.is_none() && !report.is_compared && report.missing.is_empty() && report.forgotten.is_empty() {
         return Ok(());
     }
     let rows = of_namespace(apply, namespace::of(&work.source))?;
     let Some(row) = rows.iter().find(|row| !row.id.is_empty() && row.id == report.repository_id) else { return Ok(()) };
     let mut catalog = of(apply, row)?;
     catalog.record(report);
+    let mut state = maintenance(row);
     if report.is_compared
         && let Some(expected) = work.backups.as_ref().filter(|expected| expected.repository_id == row.id)
     {
         catalog.is_outdated &= !expected.forgets_missing;
-        let mut state = maintenance(row);
         state.missing = catalog.missing(report);
+    } else if state.missing.is_none() && !catalog.is_outdated {
+        // A list or a restore looks for only one backup.
+        state.missing = catalog.missing(report);
+    }
+    if state != maintenance(row) {
         store_maintenance(apply, row, &state)?;
     }
     CATALOGS.put(&mut apply.rows, key_of(row), &catalog)

@@ -92,12 +92,13 @@ fn start<'a>(
 
     let mut state = maintenance(&row);
     let volumes = volumes_in(apply, &row)?;
+    let sources = Vec::from_iter(volumes.iter().map(|volume| &*volume.source));
     let work = BackupWork {
         verb: BackupVerb::Maintain.into(),
         repository: policy.repository.clone(),
         source: owner.into(),
         expected: Some(repositories::expected(&apply.rows, &volume.job, &policy.repository, worker)?),
-        backups: Some(catalogs::of(apply, &row)?.expected(&row.id, request.forgets_missing)),
+        backups: Some(catalogs::of(apply, &row)?.expected(&row.id, &sources, request.forgets_missing)),
         mode: request.mode,
         shares: state.shares(request.mode(), calendar::now(&apply.head).unwrap_or_default()),
         until_ms: before_running_backups(apply, &volumes)?,
