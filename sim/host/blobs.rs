@@ -46,8 +46,8 @@ struct Inner {
     blobs: BTreeMap<String, Bytes>,
     parts: BTreeMap<u64, Vec<u8>>,
     next_part: u64,
-    /// When the preparation of each blob ends.
-    prepared: BTreeMap<String, Monotonic>,
+    /// When the preparation of each blob ends, and what it has unpacked.
+    prepared: BTreeMap<String, (Monotonic, Bytes)>,
     needed: Option<NeededBlobs>,
     /// When each blob was last used.
     used: BTreeMap<String, Instant>,
@@ -121,7 +121,7 @@ impl SimBlobs {
     pub(super) fn boot(&self, now: Monotonic) {
         let inner = &mut *self.lock();
         inner.parts.clear();
-        inner.prepared.retain(|_, end| *end <= now);
+        inner.prepared.retain(|_, (end, _)| *end <= now);
     }
 
     pub(super) fn wipe(&self) {
@@ -192,9 +192,13 @@ impl SimBlobs {
             return Readiness::Lacks(lacking);
         }
         for file in package.files() {
+            if !prepared.contains_key(&file.hash) && hash_of(&blobs[&file.hash]) != file.hash {
+                blobs.remove(&file.hash);
+                return Readiness::Failed(format!("this worker's copy of {} was damaged", file.name));
+            }
             let is = |word: &str| blobs[&file.hash].starts_with(word.as_bytes());
             let takes = if is(SLOW) { SLOW_PREPARATION } else { PREPARATION };
-            if *prepared.entry(file.hash.clone()).or_insert(now + takes) > now {
+            if prepared.entry(file.hash.clone()).or_insert((now + takes, blobs[&file.hash].clone())).0 > now {
                 return Readiness::Preparing(format!("unpacking {}", file.name));
             }
             if is(DAMAGED) {
@@ -207,8 +211,9 @@ impl SimBlobs {
     /// What a program that starts now finds of its files.
     pub(super) fn contents(&self, package: &Package, now: Monotonic) -> Vec<Option<Bytes>> {
         let inner = self.lock();
-        let is_prepared = |file: &File| inner.prepared.get(&file.hash).is_some_and(|end| *end <= now);
-        package.files().map(|file| inner.blobs.get(&file.hash).filter(|_| is_prepared(file)).cloned()).collect()
+        let unpacked =
+            |file: &File| inner.prepared.get(&file.hash).filter(|(end, _)| *end <= now).map(|(_, it)| it.clone());
+        package.files().map(unpacked).collect()
     }
 }
 
