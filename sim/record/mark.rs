@@ -10,6 +10,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::bugs::mutant;
 
+/// How the names of the mutants of `sim score` begin. Their switches count their decisions as marks do.
+pub const GENERATED: &str = "drawn-";
+
 /// The names of all marks. A test compares this list with the sources.
 pub const MARKS: &[&str] = &[
     "a backup was read without a lock",
@@ -312,6 +315,10 @@ pub(crate) fn observe() {
 /// Notes a mark, in the run on this thread.
 pub fn note(name: &'static str) {
     HITS.with_borrow_mut(|hits| *hits.entry(name).or_default() += 1);
+    // A fault at such a switch would make the run another than in the ordinary simulator.
+    if name.starts_with(GENERATED) {
+        return;
+    }
     let hit = TRAPS.with_borrow_mut(|traps| {
         let at = traps.iter().position(|trap| trap.node == madsim::plugin::node() && trap.marks.has(name))?;
         Some(traps.remove(at).hit)

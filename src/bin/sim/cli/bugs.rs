@@ -31,7 +31,9 @@ pub fn mutants(names: &[String], effort: Effort, mode: Mode) -> i32 {
             if !mode.model && !mutant.may_show(&mode.plan(Seed(seed))) {
                 return Ok(None);
             }
-            let run = |pool: &child::Pool| pool.run(child::Job { seed, plan: None, without }).map(|done| done.symptom);
+            let run = |pool: &child::Pool| {
+                pool.run(child::Job { without, ..child::Job::of_seed(seed) }).map(|done| done.symptom)
+            };
             match run(&pool)? {
                 Some(_) if let Some(symptom) = run(&sound)? => {
                     Err(format!("seed {seed} fails without a planted bug: {symptom}"))

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
 use std::process::{self, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::Mutex;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -16,7 +17,7 @@ use cairn_sim::plan::fault::Class;
 use cairn_sim::record::cost::used;
 use cairn_sim::run::shrink::{Case, symptom};
 use cairn_sim::run::{Mode, Report, Verdict, run_plan};
-use nix::sys::resource::UsageWho;
+use nix::sys::resource::{Resource, UsageWho, setrlimit};
 use serde::{Deserialize, Serialize};
 
 /// CPU time limit of one run. A client within a removed member makes the longest runs, of over two minutes, because each of
@@ -28,6 +29,8 @@ const LOOK: Duration = Duration::from_secs(10);
 const LOOKS_MAX: u32 = 30;
 /// Less CPU time than this between samples counts as no progress. It exceeds the watchdog's own use.
 const NOTHING: Duration = Duration::from_millis(1);
+/// The memory of a child that runs a mutant.
+const MUTANT_BYTES_MAX: u64 = 6 << 30;
 /// The number of runs after which a child is replaced.
 const RUNS_MAX: u64 = 200;
 /// The subcommand that starts a process as a child.
@@ -42,12 +45,19 @@ pub struct Job {
     pub plan: Option<Plan>,
     /// A class of faults that is left out.
     pub without: Option<Class>,
+    /// The CPU time after which the run counts as endless.
+    pub cpu_max: Duration,
 }
 
 impl Job {
     /// The job that runs `case` unchanged.
     pub fn of(case: &Case) -> Self {
-        Self { seed: case.seed, plan: Some(case.plan.clone()), without: None }
+        Self { plan: Some(case.plan.clone()), ..Self::of_seed(case.seed) }
+    }
+
+    /// The job that runs a seed with its own plan.
+    pub fn of_seed(seed: u64) -> Self {
+        Self { seed, plan: None, without: None, cpu_max: RUN_MAX }
     }
 }
 
@@ -64,6 +74,8 @@ pub struct Done {
     pub verdict: String,
     /// The full report.
     pub text: String,
+    /// The hash and the number of the run's events.
+    pub trace: (u64, u64),
     /// Virtual time that passed, in seconds.
     pub virtual_seconds: f64,
     /// CPU time used, in seconds.
@@ -80,6 +92,7 @@ impl Done {
             code: report.verdict.code(),
             verdict: report.verdict.to_string(),
             text: report.to_string(),
+            trace: report.trace,
             virtual_seconds: report.elapsed.as_secs_f64(),
             seconds: took.as_secs_f64(),
             marks: report.marks.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
@@ -96,6 +109,7 @@ impl Done {
             code: verdict.code(),
             verdict: verdict.to_string(),
             text,
+            trace: (0, 0),
             virtual_seconds: 0.0,
             seconds: 0.0,
             marks: BTreeMap::new(),
@@ -116,15 +130,19 @@ pub fn arguments(mode: Mode, command: &str) -> Vec<String> {
 /// # Errors
 /// The parent is gone, or sent a malformed job.
 pub fn serve(mode: Mode) -> Result<(), String> {
+    // A mutant may allocate in an endless loop. The limit may be lower already.
+    if mode.mutant.is_some() {
+        let _ = setrlimit(Resource::RLIMIT_DATA, MUTANT_BYTES_MAX, MUTANT_BYTES_MAX);
+    }
     let (runs, watched) = mpsc::channel();
     thread::spawn(move || watch(&watched));
-    let run = |seed: Option<u64>| runs.send(seed).map_err(|_| "nobody watches over the runs".to_string());
+    let run = |watched: Option<Watched>| runs.send(watched).map_err(|_| "nobody watches over the runs".to_string());
     for line in io::stdin().lines() {
         let line = line.map_err(|error| error.to_string())?;
         let job: Job = serde_json::from_str(&line).map_err(|error| format!("{line}: {error}"))?;
-        let Job { seed, plan, without } = job;
+        let Job { seed, plan, without, cpu_max } = job;
         let mode = Mode { without, ..mode };
-        run(Some(seed))?;
+        run(Some(Watched::new(seed, cpu_max)))?;
         let plan = plan.unwrap_or_else(|| mode.plan(Seed(seed)));
         let began = used(UsageWho::RUSAGE_SELF);
         let report = run_plan(Seed(seed), plan, mode);
@@ -139,6 +157,7 @@ pub fn serve(mode: Mode) -> Result<(), String> {
 /// The watchdog's record of the current run.
 struct Watched {
     seed: u64,
+    cpu_max: Duration,
     /// The process's CPU time at the start of the run; `last` is that of the latest sample.
     began: Duration,
     last: Duration,
@@ -147,22 +166,22 @@ struct Watched {
 }
 
 impl Watched {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, cpu_max: Duration) -> Self {
         let now = used(UsageWho::RUSAGE_SELF);
-        Self { seed, began: now, last: now, still: 0 }
+        Self { seed, cpu_max, began: now, last: now, still: 0 }
     }
 
     /// Records the CPU time sample `now` and returns whether the run is blocked or over its limit.
     fn is_endless(&mut self, now: Duration) -> bool {
         let is_still = now.saturating_sub(self.last) < NOTHING;
         (self.last, self.still) = (now, if is_still { self.still + 1 } else { 0 });
-        self.still >= LOOKS_MAX || now.saturating_sub(self.began) >= RUN_MAX
+        self.still >= LOOKS_MAX || now.saturating_sub(self.began) >= self.cpu_max
     }
 }
 
 /// The watchdog: aborts the process if a run hangs, as it would if virtual time stopped advancing. Receives
-/// `Some(seed)` when a run starts and `None` when it ends.
-fn watch(runs: &Receiver<Option<u64>>) {
+/// `Some` when a run starts and `None` when it ends.
+fn watch(runs: &Receiver<Option<Watched>>) {
     let mut running: Option<Watched> = None;
     loop {
         let next = match running {
@@ -170,7 +189,7 @@ fn watch(runs: &Receiver<Option<u64>>) {
             Some(_) => runs.recv_timeout(LOOK),
         };
         match (next, &mut running) {
-            (Ok(next), _) => running = next.map(Watched::new),
+            (Ok(next), _) => running = next,
             (Err(RecvTimeoutError::Timeout), Some(watched)) => {
                 if watched.is_endless(used(UsageWho::RUSAGE_SELF)) {
                     eprintln!("seed {} does not end: it is given up", watched.seed);
@@ -191,6 +210,8 @@ struct Child {
 
 /// A pool of child processes, one per concurrent run.
 pub struct Pool {
+    /// Absent: this executable.
+    simulator: Option<PathBuf>,
     arguments: Vec<String>,
     idle: Mutex<Vec<Child>>,
 }
@@ -198,7 +219,12 @@ pub struct Pool {
 impl Pool {
     /// Creates an empty pool whose children run in `mode`.
     pub fn new(mode: Mode) -> Self {
-        Self { arguments: arguments(mode, WORD), idle: Mutex::default() }
+        Self { simulator: None, arguments: arguments(mode, WORD), idle: Mutex::default() }
+    }
+
+    /// Like [`Self::new`], with another build of the simulator.
+    pub fn of(simulator: &Path, mode: Mode) -> Self {
+        Self { simulator: Some(simulator.into()), arguments: arguments(mode, WORD), idle: Mutex::default() }
     }
 
     /// Runs a job and waits for its result. If the child dies, the result is a crash.
@@ -233,7 +259,7 @@ impl Pool {
     }
 
     fn start(&self) -> io::Result<Child> {
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = Command::new(self.simulator.clone().map_or_else(std::env::current_exe, Ok)?);
         command.args(&self.arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn()?;
         let (jobs, answers) = (process.stdin.take(), process.stdout.take());
@@ -265,7 +291,7 @@ mod tests {
 
     #[test]
     fn a_run_is_given_up_when_it_takes_nothing_or_far_too_much() {
-        let new = || Watched { seed: 1, began: Duration::ZERO, last: Duration::ZERO, still: 0 };
+        let new = || Watched { seed: 1, cpu_max: RUN_MAX, began: Duration::ZERO, last: Duration::ZERO, still: 0 };
         // On a busy machine a run makes slow progress.
         let mut slow = new();
         assert!((1..=10_000).all(|look| !slow.is_endless(look * 2 * NOTHING)));

@@ -8,6 +8,7 @@ mod cases;
 mod child;
 mod copy;
 mod report;
+mod score;
 mod sweep;
 
 use std::path::{Path, PathBuf};
@@ -16,6 +17,7 @@ use std::time::{Duration, Instant};
 use cairn_sim::bugs::mutant::{self, Effort};
 use cairn_sim::oracle::determinism;
 use cairn_sim::plan::aim;
+use cairn_sim::record::mark::GENERATED;
 use cairn_sim::run::Mode;
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, Subcommand};
@@ -146,6 +148,8 @@ enum Command {
         #[arg(long, default_value_t = cores())]
         jobs: usize,
     },
+    /// Draw mutants from the product's sources at random, and count how many the seeds notice
+    Score(score::Options),
     /// Check that the sources compile with all bugs planted, without building them
     CheckMutants,
     /// Run each saved scenario with its original bug planted, and check that the bug is detected
@@ -196,6 +200,12 @@ pub fn run() -> i32 {
     }
     std::panic::set_hook(Box::new(|_| {})); // panics of simulated nodes are findings, reported with their seed
     let Cli { mutant, aim, model, command } = Cli::parse();
+    if mutant.is_some() && matches!(command, Command::Score(_)) {
+        return usage("score draws its own mutants: leave out --mutant");
+    }
+    if mutant.as_ref().is_some_and(|name| name.starts_with(GENERATED)) && !mutant::PLANTED {
+        return usage("only the simulator that `sim score` has built has its mutants: run sim-score");
+    }
     if (mutant.is_some() || matches!(command, Command::Mutants { .. } | Command::Scenarios { .. })) && !mutant::PLANTED
     {
         copy::run(std::env::args_os().skip(1)).unwrap_or_else(|why| usage(&why))
@@ -233,7 +243,7 @@ fn usage(why: &str) -> i32 {
 }
 
 fn mode(mutant: Option<String>, aim: Option<String>) -> Result<Mode, String> {
-    let known = |name: &String| mutant::all().iter().any(|mutant| mutant.name == *name);
+    let known = |name: &String| name.starts_with(GENERATED) || mutant::all().iter().any(|mutant| mutant.name == *name);
     match mutant {
         Some(name) if !known(&name) => Err(format!("there is no bug {name} in sim/bugs/mutants.toml")),
         // Leaked once; the strings are needed until the process exits.
@@ -286,6 +296,7 @@ fn perform(command: Command, mode: Mode) -> i32 {
                 Effort { from, seeds: if renew > 0 { renew } else { SCENARIO_SEEDS }, kills: 1, ablation: false, jobs };
             bugs::scenarios(&folder, effort, renew > 0, mode).unwrap_or_else(|why| usage(&why))
         }
+        Command::Score(options) => score::run(&options, mode).unwrap_or_else(|why| usage(&why)),
         Command::CheckMutants => copy::check().map_or_else(|why| usage(&why), |()| 0),
         Command::Mutants { names, from, seeds, kills, ablation, jobs } => {
             bugs::mutants(&names, Effort { from, seeds, kills, ablation, jobs }, mode)

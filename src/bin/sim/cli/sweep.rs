@@ -97,7 +97,7 @@ pub fn run(from: u64, count: u64, jobs: usize, mode: Mode) -> Result<Outcome, St
                     if seed >= from + count {
                         return;
                     }
-                    let done = match pool.run(Job { seed, plan: None, without: None }) {
+                    let done = match pool.run(Job::of_seed(seed)) {
                         Ok(done) => done,
                         Err(why) => {
                             *trouble.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = Some(why);
