@@ -12,7 +12,7 @@ mod upgrade;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use cairn_model::history::History;
@@ -21,6 +21,7 @@ use cairn_model::limits::KEYS_QUOTA;
 use cairn_model::proto::etcdserverpb::ResponseHeader;
 use cairn_node::{NodeBuilder, Offer, Origin};
 use cairn_sdk::client::Client;
+use cairn_state::machine::StateReader;
 use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
 use tokio::sync::{RwLock, oneshot};
@@ -35,9 +36,10 @@ use crate::load::protocol::Witness;
 use crate::oracle::executors::Versions;
 use crate::oracle::placement::{GPU, GPUS};
 use crate::oracle::promise::Promised;
+use crate::oracle::sessions::Sessions;
 use crate::oracle::timers::ClockSwitches;
 use crate::oracle::watch::Watch;
-use crate::oracle::{answered, fail_stops};
+use crate::oracle::{answered, bounds, fail_stops};
 use crate::plan::Plan;
 use crate::plan::fault::{Fault, Place};
 use crate::record::history::Interval;
@@ -46,6 +48,7 @@ use crate::record::history::Interval;
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a fault waits for a step of a membership change, such as the joint configuration.
 pub(crate) const JOINT_PATIENCE: Duration = Duration::from_secs(10);
+const STATE_CHECK_PERIOD: Duration = Duration::from_secs(5);
 
 /// A member that is to be removed.
 #[derive(Clone, Copy, Debug)]
@@ -77,6 +80,8 @@ pub struct Cluster {
     pub(crate) misleading: AtomicBool,
     /// The servers that start from now on write scheduled backups.
     pub(crate) backs_up: AtomicBool,
+    /// When the last fault had ended, in simulation time.
+    pub(crate) healed_at: OnceLock<Duration>,
     full_disks: Mutex<Vec<Interval>>,
     /// The join token in the token file of each worker that has no cluster's token.
     join_tokens: Mutex<BTreeMap<Place, String>>,
@@ -102,6 +107,8 @@ impl Cluster {
             members.iter().for_each(|member| member.host.clock.sync_with(&members[0].host.clock));
             watch.state().oracles.get_mut::<ClockSwitches>().excuses_nothing = true;
         }
+        watch.state().oracles.get_mut::<Sessions>().disks_have_room =
+            !plan.faults.iter().any(|(_, fault)| matches!(fault, Fault::Full { .. }));
         let hosts: BTreeMap<HostId, Arc<Host>> =
             members.iter().map(|member| (member.host.id, member.host.clone())).collect();
         let tap = watch.clone();
@@ -131,6 +138,7 @@ impl Cluster {
             condemned: Mutex::default(),
             misleading: AtomicBool::new(false),
             backs_up: AtomicBool::new(false),
+            healed_at: OnceLock::new(),
             full_disks: Mutex::default(),
             join_tokens: Mutex::default(),
             holding: Mutex::default(),
@@ -272,6 +280,9 @@ impl Cluster {
                         let tasks = server_backups::start(&node, &io, &member.host, &cluster.world.ledger);
                         *member.backups.lock().unwrap() = tasks;
                     }
+                    let checks = node.state().map(|state| {
+                        io.spawn.spawn("checks", Box::pin(check_state(member.clone(), state, watch.clone())))
+                    });
                     let _revisions = compacts.then(|| {
                         let note = move |revision| {
                             watch.on_revision(revision);
@@ -293,6 +304,7 @@ impl Cluster {
                             Ok(())
                         });
                     }
+                    drop(checks);
                     member.backups.lock().unwrap().clear();
                     node.stop().await;
                     // The channel would keep the node's files open.
@@ -361,8 +373,24 @@ impl Cluster {
 
     /// The first fail-stop that the plan's faults do not explain.
     pub fn unexcused(&self) -> Option<FailStop> {
-        let is_excused = |stop: &FailStop| fail_stops::is_excused(&self.plan, stop, |place| self.id(place));
-        self.world.fail_stops().into_iter().find(|stop| !is_excused(stop))
+        let is_excused = |(at, stop): &(Duration, FailStop)| {
+            let is_long_after_faults = self.healed_at.get().is_some_and(|healed| *at > *healed + fail_stops::JOIN_MAX);
+            if fail_stops::could_not_join(stop) && is_long_after_faults {
+                return false;
+            }
+            fail_stops::is_excused(&self.plan, stop, |place| self.id(place))
+        };
+        self.world.timed_fail_stops().into_iter().find(|stop| !is_excused(stop)).map(|(_, stop)| stop)
+    }
+}
+
+/// Checks a member's state again and again, while it leads. The others have the same, as `oracle/digest` checks.
+async fn check_state(member: Arc<Member>, state: StateReader, watch: Arc<Watch>) {
+    loop {
+        sleep(STATE_CHECK_PERIOD).await;
+        if watch.leader() == member.id() && !member.rotten.load(Ordering::Relaxed) {
+            bounds::check_running(&member.host, &state, &watch.violations);
+        }
     }
 }
 

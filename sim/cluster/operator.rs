@@ -21,6 +21,7 @@ use crate::plan::fault::Place;
 
 /// How long to wait for a member to learn of its removal. After that it is not restarted.
 const REMOVAL_TOLD: Duration = Duration::from_secs(20);
+const REMOVAL_POLL: Duration = Duration::from_millis(10);
 /// How long an exiting process takes to close its files and connections.
 const CLOSED: Duration = Duration::from_millis(20);
 /// How long an operator waits for a node to stop gracefully.
@@ -109,7 +110,14 @@ impl Cluster {
         sometimes!("a removed member was started again where it reaches nobody");
         self.set_isolated(place, true);
         self.boot(place);
-        wait(REMOVAL_TOLD, || member.is_removed() || !member.host.is_up()).await;
+        // Only the time in which the plan lets the host run counts.
+        let mut left = REMOVAL_TOLD;
+        while !member.is_removed() && member.host.is_up() && !left.is_zero() {
+            sleep(REMOVAL_POLL).await;
+            if !member.host.is_paused() {
+                left -= REMOVAL_POLL;
+            }
+        }
         if !member.is_removed() && member.host.is_up() {
             let what = format!("host {} does not say so, though its disk does", member.host.id);
             self.watch.violations.add("a removed member knows it", what);

@@ -1,6 +1,7 @@
 //! Per-host clocks, each with its own offset and drift. Faults can change a clock's speed, freeze it, or step its wall
 //! time.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -78,6 +79,19 @@ const LOOK: Duration = Duration::from_millis(50);
 /// 2026-01-01, where the wall clocks of simulated hosts start, give or take.
 const WALL_START_MS: u64 = 1_767_225_600_000;
 
+/// The hosts' wall clocks begin closer together than this, in milliseconds.
+const WALL_SPREAD_MS: u64 = 120_000;
+
+thread_local! {
+    /// Each run has a thread of its own.
+    static HAD_WRONG_DATE: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether some wall clock of this run was stepped by more than the clocks differ anyway.
+pub(crate) fn had_wrong_date() -> bool {
+    HAD_WRONG_DATE.get()
+}
+
 impl SimClock {
     /// A clock drawn from `rng` that drifts by at most `drift_ppm_max` either way.
     pub fn draw(rng: &mut RngStream, drift_ppm_max: u64) -> Self {
@@ -86,7 +100,7 @@ impl SimClock {
             time: TimeHandle::current(),
             offset: Duration::from_millis(rng.range(0, 1_000_000_000)),
             pace: Mutex::new(pace),
-            wall_ms: AtomicU64::new(WALL_START_MS + rng.range(0, 120_000)),
+            wall_ms: AtomicU64::new(WALL_START_MS + rng.range(0, WALL_SPREAD_MS)),
         }))
     }
 
@@ -97,6 +111,9 @@ impl SimClock {
 
     /// Steps the wall time forward, or back if `millis` is negative. Monotonic time is unaffected.
     pub fn step_wall(&self, millis: i64) {
+        if millis.unsigned_abs() > WALL_SPREAD_MS {
+            HAD_WRONG_DATE.set(true);
+        }
         self.0.wall_ms.fetch_add(millis.cast_unsigned(), Ordering::Relaxed);
     }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -63,6 +64,8 @@ fn quarters(of: u64) -> Resources {
 pub struct SimLauncher {
     host: HostId,
     attempts: Arc<Mutex<BTreeMap<Token, AttemptDir>>>,
+    /// The running node has listed the attempts.
+    has_listed: AtomicBool,
     clock: SimClock,
     shims: Mutex<NodeHandle>,
     claim: Mutex<Claim>,
@@ -89,6 +92,7 @@ impl SimLauncher {
         Self {
             host,
             attempts,
+            has_listed: AtomicBool::new(false),
             clock,
             shims: Mutex::new(shims),
             claim,
@@ -117,6 +121,11 @@ impl SimLauncher {
         let attempts = self.attempts.lock().unwrap();
         let mut files = attempts.values().filter(|it| it.exit.is_none()).flat_map(|it| &it.files.replaceable);
         files.find(|(other, _)| other == name).map(|(_, text)| text.clone())
+    }
+
+    /// Whether the host has the copy of a volume that may be used.
+    pub(crate) fn has_active_copy(&self, volume: &str) -> bool {
+        self.volumes.lock().get(volume).is_some_and(|it| it.manifest.role() == cairn_model::proto::v1::CopyRole::Active)
     }
 
     /// Makes the host advertise `of` quarters of its resources.
@@ -155,10 +164,16 @@ impl SimLauncher {
         attempts.values_mut().for_each(|attempt| attempt.orders.is_listed = false);
     }
 
-    /// Called when a node starts. Forgets finished attempts whose directories are gone. Such an attempt runs again if
-    /// its start was never reported; that condition is not checked here.
+    /// Called when a node starts.
     pub fn boot(&self) {
         self.blobs.iter().for_each(|blobs| blobs.boot(self.clock.now()));
+        self.has_listed.store(false, Ordering::Relaxed);
+        self.forget_unlisted();
+    }
+
+    /// Forgets finished attempts whose directories are gone before a node has seen them. Such an attempt runs again if its
+    /// start was never reported; that condition is not checked here.
+    fn forget_unlisted(&self) {
         self.attempts.lock().unwrap().retain(|token, attempt| {
             let known = attempt.orders.is_listed || attempt.exit.is_none();
             if !known {
@@ -396,6 +411,9 @@ impl Launcher for SimLauncher {
     }
 
     fn list(&self) -> io::Result<Vec<Found>> {
+        if !self.has_listed.swap(true, Ordering::Relaxed) {
+            self.forget_unlisted();
+        }
         let attempts = self.attempts.lock().unwrap();
         let found = |(token, attempt): (&Token, &AttemptDir)| {
             let is_probed = attempt.launch.health.is_some() && attempt.exit.is_none();

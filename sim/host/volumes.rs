@@ -173,7 +173,7 @@ impl Volumes for SimVolumes {
                 volume.manifest = manifest.clone();
             }
             if fails {
-                return Err(io::Error::other("input/output error"));
+                return Err(self.ledger.volume_error(io::Error::other("input/output error")));
             }
             let garbage = manifest.garbage(&volume.image.listed());
             volume.image.snapshots.retain(|tag, _| !garbage.contains(tag));
@@ -196,7 +196,7 @@ impl Volumes for SimVolumes {
         // Some moves meet a bad sector at every try, and must be abandoned. The hash keeps a loop of moves from meeting one each time.
         let has_bad_sector = xxh3_64(&manifest.generation.to_le_bytes()).is_multiple_of(17);
         if manifest.role() == CopyRole::Outgoing && has_bad_sector && offset == file.len() as u64 - 1 {
-            return Err(io::Error::other("input/output error"));
+            return Err(self.ledger.volume_error(io::Error::other("input/output error")));
         }
         Ok(file.get(offset as usize).map(|byte| (offset, Bytes::copy_from_slice(&[*byte]))))
     }
@@ -206,7 +206,7 @@ impl Volumes for SimVolumes {
         let mut partial = self.partial.lock().unwrap();
         if partial.get(name).is_none_or(|partial| partial.generation != generation) {
             if self.rng.lock().unwrap().chance(FAILS_PERMILLE) {
-                return Err(io::ErrorKind::StorageFull.into());
+                return Err(self.ledger.volume_error(io::ErrorKind::StorageFull.into()));
             }
             self.cache.make_room(&self.ledger.violations)?;
             let file = vec![0; contents.files[0].bytes as usize];
@@ -217,7 +217,7 @@ impl Volumes for SimVolumes {
 
     fn receive(&self, name: &str, _file: &VolumeFile, offset: u64, data: &[u8]) -> io::Result<()> {
         if self.rng.lock().unwrap().chance(if offset as usize > HOLE_BYTES + 128 { 5 } else { 1 }) {
-            return Err(io::Error::other("input/output error"));
+            return Err(self.ledger.volume_error(io::Error::other("input/output error")));
         }
         let mut partial = self.partial.lock().unwrap();
         partial.get_mut(name).ok_or_else(not_found)?.file[offset as usize..][..data.len()].copy_from_slice(data);

@@ -1,6 +1,7 @@
 //! The simulated world: hosts on one network, and their boots, crashes and other faults.
 
 use std::future::Future;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -107,7 +108,7 @@ pub struct World {
     hosts: Mutex<Vec<Arc<Host>>>,
     has_blobs: OnceLock<()>,
     has_overlays: OnceLock<()>,
-    fail_stops: Arc<Mutex<Vec<FailStop>>>,
+    fail_stops: Arc<Mutex<Vec<(Duration, FailStop)>>>,
 }
 
 impl World {
@@ -175,6 +176,7 @@ impl World {
             executor: self.executor.clone(),
             fail_stops: self.fail_stops.clone(),
             boot: Mutex::default(),
+            is_paused: AtomicBool::new(false),
             watchdogs: Mutex::default(),
         });
         hosts.push(host.clone());
@@ -183,6 +185,11 @@ impl World {
 
     /// The fail-stops so far.
     pub fn fail_stops(&self) -> Vec<FailStop> {
+        self.timed_fail_stops().into_iter().map(|(_, stop)| stop).collect()
+    }
+
+    /// The fail-stops so far, each with its simulation time.
+    pub(crate) fn timed_fail_stops(&self) -> Vec<(Duration, FailStop)> {
         self.fail_stops.lock().unwrap().clone()
     }
 }
@@ -207,8 +214,9 @@ pub struct Host {
     network: Arc<SimNetwork>,
     trace: Arc<Trace>,
     executor: Handle,
-    fail_stops: Arc<Mutex<Vec<FailStop>>>,
+    fail_stops: Arc<Mutex<Vec<(Duration, FailStop)>>>,
     boot: Mutex<Boot>,
+    is_paused: AtomicBool,
     /// The hosts that stand for the processes of its watchdogs. They lose their power with it.
     watchdogs: Mutex<Vec<Arc<Host>>>,
 }
@@ -398,6 +406,7 @@ impl Host {
     pub fn pause(&self) {
         self.trace.event(format_args!("pause {}", self.id));
         self.trace.note(|| Note::Host(self.id, "pause"));
+        self.is_paused.store(true, Ordering::Relaxed);
         self.executor.pause(self.node);
     }
 
@@ -405,7 +414,13 @@ impl Host {
     pub fn resume(&self) {
         self.trace.event(format_args!("resume {}", self.id));
         self.trace.note(|| Note::Host(self.id, "resume"));
+        self.is_paused.store(false, Ordering::Relaxed);
         self.executor.resume(self.node);
+    }
+
+    /// Whether its tasks are frozen.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::Relaxed)
     }
 
     fn fail_stop(&self, boot: u64, fault: &Fault) {
@@ -418,7 +433,10 @@ impl Host {
         self.trace.event(format_args!("fail-stop {}: {fault}", self.id));
         self.trace.note(|| Note::Host(self.id, "fail-stop"));
         let (why, suffered) = (fault.to_string(), self.disk.suffered());
-        self.fail_stops.lock().unwrap().push(FailStop { host: self.id, why, suffered });
+        self.fail_stops
+            .lock()
+            .unwrap()
+            .push((TimeHandle::current().elapsed(), FailStop { host: self.id, why, suffered }));
         self.down(Down::Kill);
     }
 }

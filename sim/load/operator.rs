@@ -33,7 +33,7 @@ impl Load for Operator {
                     1 => problems::check_meters(&client, &watch.violations).await,
                     2 => lists::check_tasks(&client, &mut rng, &watch.violations).await,
                     3 => lists::check_runs(&client, &mut rng, &watch.violations).await,
-                    _ => problems::check_list(&client, &watch.violations).await,
+                    _ => problems::check_list(&client, &watch).await.map(drop),
                 };
                 client.pause(Duration::from_millis(rng.range(1, 6_000))).await;
             }
@@ -45,6 +45,11 @@ impl Load for Operator {
             return Ok(());
         }
         let (client, node) = run.client(CLIENT_TIMEOUT);
-        run.ask(node.spawn(async move { problems::await_leader_event(&client).await })).await
+        let watch = run.cluster.watch.clone();
+        let asks = async move {
+            problems::await_leader_event(&client).await?;
+            problems::await_current_list(&client, &watch).await
+        };
+        run.ask(node.spawn(asks)).await
     }
 }

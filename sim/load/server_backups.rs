@@ -9,7 +9,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use cairn_model::io::{BoxError, RngStream};
 use cairn_model::proto::v1::{MaintainBackups, MaintenanceMode, Member};
-use cairn_model::rules::member::is_server;
 use cairn_node::backups::choice::Wanted;
 use cairn_node::backups::repository::Listener;
 use cairn_sdk::client::Client;
@@ -17,7 +16,7 @@ use cairn_worker::repository::Session;
 
 use super::Load;
 use super::volume_backups::MODES;
-use crate::cluster::{CLIENT_TIMEOUT, Cluster};
+use crate::cluster::{self, CLIENT_TIMEOUT, Cluster};
 use crate::host::restic::SimRestic;
 use crate::host::server_backups::ADDRESS;
 use crate::host::storage::{Backup, Mishap};
@@ -91,13 +90,9 @@ impl Load for ServerBackups {
         let (client, node) = run.client(CLIENT_TIMEOUT);
         let mut operator = Operator { client, cluster: run.cluster.clone(), rng: run.rng("audit of servers") };
         let settles = async move {
-            let patience = Patience::begin(SETTLED_MAX);
             operator.repositories().storage(|storage| storage.place(ADDRESS).repair());
             operator.init();
-            while let Err(why) = operator.audit().await.map_err(|why| why.to_string()) {
-                patience.pause(&format!("the servers' backups do not recover ({why})")).await?;
-            }
-            Ok(())
+            operator.audit().await.map_err(|why| format!("the servers' backups do not recover: {why}"))
         };
         run.ask(node.spawn(settles)).await?;
         // The rest of the run would only repeat this.
@@ -129,10 +124,11 @@ impl Operator {
         self.cluster.world.ledger.repositories().storage(|storage| storage.befall(ADDRESS, mishap, &mut self.rng));
     }
 
-    async fn servers(&self) -> Result<Vec<Member>, BoxError> {
-        let members = self.client.status().await?.members.into_iter().filter_map(|row| row.member);
-        let servers = Vec::from_iter(members.filter(is_server));
-        if servers.is_empty() { Err("the member that has answered is still joining".into()) } else { Ok(servers) }
+    fn servers(&self) -> Vec<Member> {
+        let row = |it: &Arc<cluster::Member>| {
+            Some(Member { id: it.id()?.0, address: it.address().to_string(), ..Member::default() })
+        };
+        self.cluster.staying().filter_map(row).collect()
     }
 
     async fn perform(&mut self, verb: Verb) -> Result<(), BoxError> {
@@ -145,7 +141,10 @@ impl Operator {
                     forgets_missing: self.rng.chance(150),
                     id: 0,
                 };
-                let servers = self.servers().await?;
+                let servers = self.servers();
+                if servers.is_empty() {
+                    return Err("no server has joined yet".into());
+                }
                 let member = self.rng.pick(&servers);
                 self.maintain(member, request).await?;
             }
@@ -206,10 +205,13 @@ impl Operator {
     }
 
     async fn audit(&mut self) -> Result<(), BoxError> {
-        let servers = self.servers().await?;
+        let servers = self.servers();
         // A server refuses this until it has finished an earlier command.
+        let patience = Patience::begin(SETTLED_MAX);
         for member in &servers {
-            self.maintain_in(member, MaintenanceMode::Routine).await?;
+            while let Err(why) = self.maintain_in(member, MaintenanceMode::Routine).await.map_err(|it| it.to_string()) {
+                patience.pause(&why).await?;
+            }
         }
         self.repositories().end_pardon(ADDRESS, true);
         self.befall(Mishap::DAMAGE);
@@ -288,7 +290,7 @@ impl Operator {
         let listing = Session::new(&restic).list().await?;
         let is_listed = |backup: &Backup| listing.snapshots.contains(&backup.snapshot);
 
-        for member in self.servers().await?.iter().filter(|member| self.remembers(member)) {
+        for member in self.servers().iter().filter(|member| self.remembers(member)) {
             let Some(host) = listing.snapshots.iter().map(|it| &it.host).find(|host| is_of(member, host)) else {
                 continue;
             };

@@ -13,7 +13,7 @@ use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::snapshots_request::Order;
 use cairn_model::proto::v1::volume_order::Verb as OrderVerb;
 use cairn_model::proto::v1::{
-    CopyRole, DecideCopy, DescribeVolume, File, Guest, JobSpec, ReadVolume, Resources, SnapshotsRequest, TaskOptions,
+    DecideCopy, DescribeVolume, File, Guest, JobSpec, ReadVolume, Resources, SnapshotsRequest, TaskOptions,
     VolumeOrder, WorkerCopy,
 };
 use cairn_sdk::client::{Client, ClientError};
@@ -21,7 +21,7 @@ use cairn_state::task;
 
 use super::Load;
 use super::services::specs::service;
-use crate::cluster::CLIENT_TIMEOUT;
+use crate::cluster::{CLIENT_TIMEOUT, Cluster, Member};
 use crate::host::timer::timeout;
 use crate::host::volumes::Image;
 use crate::oracle::attempts::Ledger;
@@ -101,13 +101,10 @@ impl Load for Vms {
             return Ok(());
         }
         let (client, node) = run.client(CLIENT_TIMEOUT);
-        // Formats before 7 keep the volume of a VM that was lost during its first start.
-        let may_have_orphans = run.cluster.plan.old != 0;
+        let cluster = run.cluster.clone();
         let recovers = async move {
             let patience = Patience::begin(RUNNING_MAX);
-            while let Some(why) =
-                not_recovered(&client, may_have_orphans).await.unwrap_or_else(|it| Some(it.to_string()))
-            {
+            while let Some(why) = not_recovered(&client, &cluster).await.unwrap_or_else(|it| Some(it.to_string())) {
                 patience.pause(&format!("the VM does not recover ({why})")).await?;
             }
             let _ = client.stop_job(NAME, true).await;
@@ -123,8 +120,10 @@ fn is_in(run: &Run) -> bool {
     plan.submitters > 0 && (plan.has_vm || run.rng("vms").chance(300))
 }
 
-/// Starts the VM. Says why it does not run on exactly one copy, unless its volume is lost.
-async fn not_recovered(client: &Client, may_have_orphans: bool) -> Result<Option<String>, ClientError> {
+/// Starts the VM. Says why it does not run on exactly one copy, unless no host has its volume and it says that it waits.
+async fn not_recovered(client: &Client, cluster: &Cluster) -> Result<Option<String>, ClientError> {
+    // Formats before 7 keep the volume of a VM that was lost during its first start.
+    let may_have_orphans = cluster.plan.old != 0;
     let reply = client.get_job(NAME).await?;
     let manifest = reply.volume.as_ref().and_then(|volume| volume.manifest.as_ref());
     let saved = manifest.and_then(|manifest| manifest.saved_memory()?.1);
@@ -139,9 +138,10 @@ async fn not_recovered(client: &Client, may_have_orphans: bool) -> Result<Option
     let mut copies = client.list_volumes().await?.copies;
     copies.retain(|one| one.copy.as_ref().is_some_and(|copy| copy.name.starts_with(&format!("{NAME}-"))));
     copies.retain(|one| !may_have_orphans || one.copy.as_ref().is_some_and(|copy| copy.name == volume.name));
-    let is_active = |one: &WorkerCopy| one.copy.as_ref().is_some_and(|copy| copy.role() == CopyRole::Active);
     let waits = client.get_task(By::Id(task.id)).await?.waiting_for;
-    let is_lost = waits.contains("on no worker of this cluster") && !copies.iter().any(is_active);
+    let has_copy = |member: &Arc<Member>| !member.is_removed() && member.host.launcher.has_active_copy(&volume.name);
+    let is_lost =
+        cluster.world.ledger.was_entered(&volume.name) && !cluster.members.iter().any(has_copy) && !waits.is_empty();
     let is_healthy = task.instance.as_ref().is_some_and(|instance| instance.healthy);
     let has_recovered = volume.orders.is_empty() && (is_lost || is_healthy && copies.len() == 1);
     Ok((!has_recovered).then(|| format!("{waits}; {volume:?}; {task:?}; {copies:?}")))

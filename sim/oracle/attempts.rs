@@ -59,6 +59,8 @@ struct Inner {
     backups: std::collections::BTreeSet<TaskId>,
     began: u64,
     cut_short: u64,
+    /// The I/O errors that the disks of volumes have returned.
+    volume_errors: u64,
 }
 
 impl Ledger {
@@ -126,6 +128,21 @@ impl Ledger {
         if let Some(before) = before.filter(|before| inner.live.contains_key(before)) {
             self.violations.add(EXCLUSIVE, format!("task {task} began as {place} while task {before} ran"));
         }
+    }
+
+    /// Notes an error that a volume's disk is about to return.
+    pub(crate) fn volume_error(&self, error: std::io::Error) -> std::io::Error {
+        self.inner.lock().unwrap().volume_errors += 1;
+        error
+    }
+
+    pub(crate) fn volume_errors(&self) -> u64 {
+        self.inner.lock().unwrap().volume_errors
+    }
+
+    /// Whether some task has begun in an exclusive place.
+    pub(crate) fn was_entered(&self, place: &str) -> bool {
+        self.inner.lock().unwrap().places.contains_key(place)
     }
 
     pub(crate) fn note_without_volume(&self, task: TaskId) {
@@ -209,6 +226,16 @@ impl Ledger {
     pub fn ended_with(&self, task: TaskId, code: i32) -> usize {
         let inner = self.inner.lock().unwrap();
         inner.ended.get(&task).map_or(0, |ended| ended.iter().filter(|(_, found)| *found == Some(code)).count())
+    }
+
+    /// Whether an attempt has begun on some host.
+    pub(crate) fn has_begun(&self, token: Token) -> bool {
+        self.inner.lock().unwrap().hosts.contains_key(&token)
+    }
+
+    /// The attempts of a task that have ended, each with its exit status if it exited by itself.
+    pub(crate) fn ends_of(&self, task: TaskId) -> Vec<(Token, Option<i32>)> {
+        self.inner.lock().unwrap().ended.get(&task).cloned().unwrap_or_default()
     }
 
     /// The running attempts: task, token and host.

@@ -1,5 +1,5 @@
 //! Oracle 13: growing structures stay within their bounds (`limits`), and the counters in the state's head match
-//! its tables.
+//! its tables. The state's invariants are checked while the loads run too, because those clean up after themselves.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -12,6 +12,7 @@ use cairn_model::table::{Read, Table};
 use cairn_node::state_machine::open_state;
 use cairn_raft::log::Log;
 use cairn_raft::tail::Retention;
+use cairn_state::machine::StateReader;
 use cairn_state::table::ALL;
 use cairn_state::workflow::object;
 use cairn_state::{format, table, task, worker, workflow};
@@ -19,6 +20,8 @@ use prost::Message;
 
 use super::{Evidence, Oracle, Violations, quota};
 use crate::host::world::Host;
+
+const HOLD: &str = "bounds hold and counters count";
 
 /// The log's maximum length in multiples of the retention: four during a snapshot transfer, and one awaiting
 /// compaction.
@@ -33,8 +36,15 @@ impl Oracle for Bounds {
     fn on_disk(&self, host: &Host, evidence: &Evidence<'_>, violations: &Violations) {
         let checked = look(host, evidence.plan.retention, quota::most(evidence));
         if let Some(what) = checked.unwrap_or_else(|fault| Some(fault.to_string())) {
-            violations.add("bounds hold and counters count", format!("host {}: {what}", host.id));
+            violations.add(HOLD, format!("host {}: {what}", host.id));
         }
+    }
+}
+
+/// Checks the state of a running member. A read that fails is the member's own matter.
+pub(crate) fn check_running(host: &Host, state: &StateReader, violations: &Violations) {
+    if let Ok(Some(what)) = look_at_state(state, None) {
+        violations.add(HOLD, format!("host {}, while it runs: {what}", host.id));
     }
 }
 
@@ -47,7 +57,11 @@ fn look(host: &Host, retention: Retention, keys_bytes_max: Option<u64>) -> Resul
     if entries > most {
         return Ok(Some(format!("the log holds {entries} entries, at most {most} are kept")));
     }
-    let (head, rows) = state.reader().view()?;
+    look_at_state(&state.reader(), keys_bytes_max)
+}
+
+fn look_at_state(state: &StateReader, keys_bytes_max: Option<u64>) -> Result<Option<String>, Fault> {
+    let (head, rows) = state.view()?;
     if let Some(finding) = cairn_state::check::run(&head, &rows)?.findings.into_iter().next() {
         return Ok(Some(finding));
     }
@@ -91,7 +105,7 @@ fn look(host: &Host, retention: Retention, keys_bytes_max: Option<u64>) -> Resul
     }
     let workers = worker::all(&rows)?;
     let counters = counters(&head, &rows, &tasks, &workers)?;
-    let mut counters = counters.into_iter().chain([("keys_bytes", state.reader().keys_bytes(), keys_bytes)]);
+    let mut counters = counters.into_iter().chain([("keys_bytes", state.keys_bytes(), keys_bytes)]);
     if let Some((name, counted, there)) = counters.find(|(_, counted, there)| counted != there) {
         return Ok(Some(format!("{name} is {counted}, and the rows say {there}")));
     }

@@ -12,8 +12,8 @@ use cairn_sdk::client::{Client, ClientError};
 
 use super::Violations;
 use super::jobs::Patience;
+use super::timers::explained_jumps_back;
 use super::workflows::{RUNS_MAX, list};
-use crate::record::mark;
 
 /// The name of the workflow, and of the job that starts it.
 pub const CHORE: &str = "chore";
@@ -36,7 +36,7 @@ struct Seen {
 
 /// Retention and schedules follow dates, so they promise no durations across the correction of a wrong date.
 fn has_steady_dates() -> bool {
-    mark::count("calendar time went back") == 0
+    explained_jumps_back() == 0
 }
 
 impl Chores {

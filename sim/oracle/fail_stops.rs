@@ -1,11 +1,21 @@
 //! Oracle 14: a node fail-stops or panics only because of an injected fault (Schneider, "Fail-stop processors", 1983).
 
+use std::time::Duration;
+
 use cairn_simdisk::{DISK_ERROR, Suffered};
 
 use crate::host::network::HostId;
 use crate::host::world::FailStop;
 use crate::plan::Plan;
 use crate::plan::fault::{Fault, Place};
+
+/// How long a node tries to join, and a little for its last call.
+pub(crate) const JOIN_MAX: Duration = Duration::from_secs(70);
+
+/// Whether a node has given up joining. The operator starts it again.
+pub(crate) fn could_not_join(stop: &FailStop) -> bool {
+    stop.why.contains("could not join the cluster within")
+}
 
 /// Whether a disk fault or the plan explains a fail-stop. `host` maps a place to its host.
 pub fn is_excused(plan: &Plan, stop: &FailStop, host: impl Fn(Place) -> HostId) -> bool {
@@ -22,8 +32,8 @@ pub fn is_excused(plan: &Plan, stop: &FailStop, host: impl Fn(Place) -> HostId) 
         || misled && says("is a copy of its data")
         // All other members were upgraded before this node joined.
         || old && says("this node supports formats up to")
-        // The operator restarts a node whose join timed out.
-        || says("could not join the cluster within")
+        // The cluster also checks that the join began before the faults had ended.
+        || !plan.is_undisturbed() && could_not_join(stop)
         // Corruption excuses only a stop that tells the operator what to do, and never a panic.
         || rotten && says("cairn snapshot salvage") && !says("panicked")
 }
@@ -48,6 +58,7 @@ mod tests {
         ] {
             assert!(excused(why, suffered) && !excused(why, nothing), "{why}");
         }
+        assert!(!excused("could not join the cluster within 60s", nothing));
         let panicked = "a task panicked: no such entry";
         assert!(!excused(panicked, Suffered { rotten: true, ..nothing }));
     }

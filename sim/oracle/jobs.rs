@@ -8,10 +8,10 @@ use cairn_model::proto::v1::{GetJobReply, Job, JobRun, JobSpec, ListEvents, RunP
 use cairn_sdk::client::{Client, ClientError};
 use madsim::time::{Instant, TimeHandle};
 
+use super::timers::explained_jumps_back;
 use super::{Violations, outcomes};
 use crate::host::timer::sleep;
 use crate::oracle::recovery::TASKS_MAX;
-use crate::record::mark;
 
 /// The longest gap between two runs of an every-minute schedule: calendar time may run at half speed.
 const MINUTE_MAX: Duration = Duration::from_secs(150);
@@ -117,7 +117,7 @@ fn look(reply: &GetJobReply, tasks: &BTreeMap<u64, Task>, violations: &Violation
     // After the correction of a wrong date, earlier times follow. `served` checks that none comes twice.
     let period = if reply.job.as_ref().is_some_and(|job| job.name == "often") { 4_000 } else { 60_000 };
     let repeats = moments.windows(2).filter(|pair| pair[0] >= pair[1]).count() as u64;
-    if repeats > mark::count("calendar time went back") || moments.iter().any(|moment| moment % period != 0) {
+    if repeats > explained_jumps_back() || moments.iter().any(|moment| moment % period != 0) {
         violations.add("at most one run for each moment", format!("{moments:?}"));
     }
     for run in &reply.runs {

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_model::ids::{NodeId, TaskId, Token};
-use cairn_model::limits::{OUTPUTS_KEPT, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, TASK_LOSSES_MAX, WORKER_LEASE};
-use cairn_model::proto::v1::Exit;
+use cairn_model::limits::{
+    ATTEMPTS_KEPT, OUTPUTS_KEPT, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN, TASK_LOSSES_MAX, WORKER_LEASE,
+};
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{Attempt, OutputRequest, Task, TaskPhase};
@@ -116,6 +117,9 @@ pub fn check(
             let what = format!("attempt {token} came before the pause after one that was lost again: {task:?}");
             violations.add("what was lost again is tried after a pause", what);
         }
+        if let Some(why) = wrong_history(task, ledger) {
+            violations.add("a task's attempts are those that ran", format!("{why}: {task:?}"));
+        }
         if let Some(why) = wrong_end(submission, task, ledger) {
             violations.add("a task ends as its program does", format!("{why}: {task:?}"));
         }
@@ -186,6 +190,39 @@ fn too_early(task: &Task, badly: impl Fn(&Attempt) -> bool, mut times: u32) -> O
     None
 }
 
+/// Compares a task's attempts with what ran, and its counts with its attempts. The other checks rely on both.
+fn wrong_history(task: &Task, ledger: &Ledger) -> Option<String> {
+    let ends = ledger.ends_of(TaskId(task.id));
+    for Attempt { token, exit, started_ms, .. } in &task.attempts {
+        if *started_ms > 0 && !ledger.has_begun(Token(*token)) {
+            return Some(format!("attempt {token} never began"));
+        }
+        if let Some(exit) = exit.as_ref().filter(|exit| exit.reason() == Reason::Exited)
+            && !ends.contains(&(Token(*token), exit.code))
+        {
+            return Some(format!("attempt {token} did not exit with {:?}, but these ended: {ends:?}", exit.code));
+        }
+    }
+    // A task forgets its oldest attempts.
+    let is_whole = task.attempts.len() < ATTEMPTS_KEPT;
+    let oldest = if is_whole { 0 } else { task.attempts[0].token };
+    let is_listed = |token: Token| token.0 < oldest || task.attempts.iter().any(|attempt| attempt.token == token.0);
+    if let Some((token, _)) = ends.iter().find(|(token, _)| !is_listed(*token)) {
+        return Some(format!("attempt {token} ran, and is not listed"));
+    }
+    // The attempt that a stop has ended counts as neither.
+    let counted = &task.attempts[..task.attempts.len().saturating_sub(usize::from(task.stop_wanted))];
+    let failed = |attempts: &[Attempt]| attempts.iter().filter(|attempt| has_failed(attempt)).count() as u32;
+    if task.failures < failed(counted) || is_whole && task.failures > failed(&task.attempts) {
+        return Some(format!("{} failures are counted", task.failures));
+    }
+    // Losses that are far apart count less.
+    if is_whole && task.losses as usize > task.attempts.iter().filter(|attempt| was_lost(attempt)).count() {
+        return Some(format!("{} losses are counted", task.losses));
+    }
+    None
+}
+
 fn wrong_end(submission: &Submission, task: &Task, ledger: &Ledger) -> Option<&'static str> {
     let Submission { spec, stopped, .. } = submission;
     let code: i32 = spec.command[2].parse().expect("written by the workload");
@@ -216,8 +253,7 @@ pub(crate) async fn check_output(
     let time = TimeHandle::current();
     for task in tasks {
         let Some(attempt) = task.attempts.last() else { continue };
-        let reason = attempt.exit.as_ref().map(Exit::reason);
-        let ran = attempt.started_ms > 0 && reason != Some(Reason::Lost);
+        let ran = ledger.has_begun(Token(attempt.token));
         // A worker keeps the output of its most recent attempts only.
         let later = ledger.began_after(Token(attempt.token));
         if gone.contains(&NodeId(attempt.worker)) || !ran || later >= OUTPUTS_KEPT {

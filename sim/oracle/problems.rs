@@ -12,7 +12,10 @@ use cairn_model::proto::v1::{
 use cairn_sdk::client::{Client, ClientError};
 
 use super::Violations;
+use super::canonical::Canonical;
 use super::jobs::Patience;
+use super::recovery::RECOVERY_MAX;
+use super::watch::Watch;
 
 const LISTED: &str = "the list of problems says what is wrong";
 
@@ -39,8 +42,11 @@ async fn read(client: &Client) -> Result<Seen, ClientError> {
     Ok(Seen { jobs, workers, stuck })
 }
 
-pub(crate) async fn check_list(client: &Client, violations: &Violations) -> Result<(), ClientError> {
+/// Returns whether the list says that the member's state may be old.
+pub(crate) async fn check_list(client: &Client, watch: &Watch) -> Result<bool, ClientError> {
+    let violations = &watch.violations;
     let before = read(client).await?;
+    let (newest, _) = watch.state().oracles.get::<Canonical>().last();
     let overview = client.overview(false).await?;
     let after = read(client).await?;
     let (problems, status) = (overview.problems, overview.reports[0].status.clone().unwrap_or_default());
@@ -51,9 +57,10 @@ pub(crate) async fn check_list(client: &Client, violations: &Violations) -> Resu
         }
     };
     expect("states_differ", "", false);
-    // The member says that its state may be old.
-    if lists("no_leader", "") || lists("member_behind", &status.id.to_string()) {
-        return Ok(());
+    // Saying so is an excuse only for a state that really is old.
+    let may_be_old = lists("no_leader", "") || lists("member_behind", &status.id.to_string());
+    if may_be_old && status.applied_index < newest.0 {
+        return Ok(true);
     }
     for (job, runs) in before.jobs.iter().filter(|it| after.jobs.contains(it)) {
         let last = runs.iter().map(JobRun::phase).rfind(|it| matches!(it, RunPhase::Failed | RunPhase::Succeeded));
@@ -66,6 +73,15 @@ pub(crate) async fn check_list(client: &Client, violations: &Violations) -> Resu
     }
     for run in before.stuck.iter().filter(|it| status.format >= 7 && after.stuck.contains(it)) {
         expect("runs_stuck", &run.workflow, true);
+    }
+    Ok(may_be_old)
+}
+
+/// Waits until a healed cluster gives a list without doubts, and checks that.
+pub(crate) async fn await_current_list(client: &Client, watch: &Watch) -> Result<(), String> {
+    let patience = Patience::begin(RECOVERY_MAX);
+    while check_list(client, watch).await != Ok(false) {
+        patience.pause("a healed cluster still lists a missing leader, or a member that is behind").await?;
     }
     Ok(())
 }

@@ -46,6 +46,8 @@ impl Answer {
 /// Tracks each session's last use from the committed entries.
 #[derive(Default)]
 pub struct Sessions {
+    /// The plan fills no disk.
+    pub(crate) disks_have_room: bool,
     used: BTreeMap<u64, ClusterTime>,
     /// The most recently opened session.
     newest: Option<u64>,
@@ -69,6 +71,9 @@ impl Oracle for Sessions {
                 // A leader that is short of disk space has such a command deferred in any position, if it would add bytes.
                 let is_restricted =
                     matches!(&command.kind, Some(v1::command::Kind::RunExecutor(it)) if it.must_not_grow);
+                if is_restricted && self.disks_have_room {
+                    violations.add("only a full disk restricts a command", format!("{command:?}"));
+                }
                 if number == 0 && is_put_off(&reply) && !is_restricted {
                     violations.add("there is room in an entry", format!("{command:?} was put off, and is the first"));
                 }

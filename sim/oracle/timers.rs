@@ -15,14 +15,16 @@ use cairn_model::ids::{Incarnation, Index, NodeId, Term};
 use cairn_model::io::Clock;
 use madsim::time::TimeHandle;
 
-use super::tuples::at_least;
 use super::{Disks, Oracle, Violations};
-use crate::host::clock::SimClock;
+use crate::host::clock::{self, SimClock};
+use crate::record::mark;
 
 /// Holds only in runs whose plan has no faults of clocks, or steps one clock of three that agree.
 pub const NOT_EARLY: &str = "no durable timer ends early";
 /// What docs/reference/limits.md allows for the difference between clocks.
 const SKEW: Duration = Duration::from_secs(2);
+/// Loads also ask for waits of this length, in milliseconds, so that one of half its length ends early by more than [`SKEW`].
+pub(crate) const LONG_MS: u64 = 12_000;
 /// How long a leader may take to follow a jump. A wait that begins in that time may still be shortened by it.
 const FOLLOW_DELAY: Duration = Duration::from_secs(2);
 /// A leader that reports no status for this long may have stalled, and the calendar with it.
@@ -48,11 +50,17 @@ impl Timers {
         let &(began, span_ms) = self.0.get(name)?;
         let took = TimeHandle::current().elapsed() - began;
         let excused = jumped_since(began.saturating_sub(FOLLOW_DELAY));
-        if took + excused + SKEW >= at_least(Duration::from_millis(span_ms)) {
+        // Clocks drift by less than a thousandth.
+        if took + took / 1_000 + excused + SKEW >= Duration::from_millis(span_ms) {
             return None;
         }
         Some(format!("{name} took {took:?} of {span_ms} ms, and the voters' clocks excuse {excused:?}"))
     }
+}
+
+/// How often the calendar has jumped back, as far as a wrong date explains that. Otherwise the product would excuse itself.
+pub(crate) fn explained_jumps_back() -> u64 {
+    if clock::had_wrong_date() { mark::count("calendar time went back") } else { 0 }
 }
 
 /// A forward jump of the time that a majority of the voters' clocks have reached.

@@ -108,6 +108,7 @@ impl Run {
         self.cluster.world.network.set_weather(Weather::CALM);
         self.cluster.boot_all();
         self.cluster.replace_rotten().await;
+        self.cluster.healed_at.get_or_init(|| self.time.elapsed());
         if !self.serve(self.cluster.plan.keys).await {
             return Err(Verdict::Liveness(format!("a healed cluster did not serve within {RECOVERY_MAX:?}")));
         }

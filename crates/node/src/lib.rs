@@ -156,6 +156,13 @@ enum Life {
 }
 
 impl Node {
+    /// A member's state, for the simulator's checks.
+    #[doc(hidden)]
+    pub fn state(&self) -> Option<cairn_state::machine::StateReader> {
+        let Life::Member { server, .. } = &self.life else { return None };
+        Some(server.reader.clone())
+    }
+
     /// The node's cluster id and node id.
     pub fn identity(&self) -> Identity {
         self.identity

@@ -3,6 +3,8 @@
 use cairn_model::io::RngStream;
 use serde::{Deserialize, Serialize};
 
+use crate::oracle::timers::LONG_MS;
+
 /// A deployment's object, service and workflow, and the object of Rust hosts.
 pub const BOX: &str = "Box";
 /// See [`BOX`].
@@ -164,7 +166,7 @@ impl Author {
         let is_deployed = !matches!(target, Target::Exclusive(at) | Target::Shared(at) if OBJECTS[at].0 == JAR);
         let span = *self.rng.pick(&[0, 5, 40, 300, 1_500, 4_000]);
         vec![match (self.rng.range(0, if depth < 2 { 20 } else { 9 }), target) {
-            (0, _) => Op::Sleep(span),
+            (0, _) => Op::Sleep(if self.rng.chance(100) { LONG_MS } else { span }),
             (1, _) if self.writes_keys => Op::Put,
             (2, _) => Op::FailingStep,
             (3 | 4, _) if is_deployed => return vec![Op::Race(span), Op::Step],
@@ -180,7 +182,7 @@ impl Author {
             (8, Target::Exclusive(_)) if self.is_modern => Op::Abandon(self.script(target, Vec::new())),
             (9..=11, _) => Op::Call(self.draw(first, depth + 1)),
             // Only a delay above the allowed skew of clocks can be seen to end early.
-            (12, _) if self.rng.chance(400) => Op::Send(self.draw(0, depth + 1), 5_000),
+            (12, _) if self.rng.chance(400) => Op::Send(self.draw(0, depth + 1), LONG_MS),
             (12, _) => Op::Send(self.draw(0, depth + 1), span),
             (13 | 14, _) => {
                 let target = Target::Exclusive(self.rng.range(0, 4) as usize);

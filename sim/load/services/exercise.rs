@@ -12,7 +12,7 @@ use cairn_model::limits::{KEPT_LEASE, OUTAGE_PATIENCE};
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1::Secret;
 use cairn_model::proto::v1::control_job::Verb;
-use cairn_model::proto::v1::{GetJobReply, JobSpec, RevertJob, Task, TaskPhase, WorkerStatus};
+use cairn_model::proto::v1::{Departure, GetJobReply, JobSpec, RevertJob, Task, TaskPhase, WorkerStatus, departure};
 use cairn_model::rules::publish::is_fit;
 use cairn_sdk::client::{Client, ClientError};
 use cairn_state::task;
@@ -419,15 +419,24 @@ impl Exercises {
         let live = self.job(DB).await?.instances.into_iter().filter(is_fit).find_map(|it| it.instance);
         let Some(home) = live.map(|instance| instance.home) else { return Ok(()) };
         self.client.drain_with_volumes(NodeId(home)).await.map_err(failed)?;
+        let errors_before = self.ledger().volume_errors();
         let patience = Patience::begin(HEALTHY_MAX * 2);
         loop {
             let mut volumes = self.client.list_volumes().await.map_err(failed)?.volumes;
             volumes.retain(|it| it.job == DB && it.home == home && !it.is_deleted);
-            volumes.retain(|it| it.departure.as_ref().is_none_or(|it| it.why.is_empty()));
+            // A volume may stay only for a cause that the simulator knows of, and the drain must say so.
+            let workers = self.client.list_workers().await.map_err(failed)?;
+            let has_target = workers.iter().any(|it| it.id != home && it.status() == WorkerStatus::Online);
+            let is_excused = |departure: &Departure| match departure.state() {
+                departure::State::Failed => self.ledger().volume_errors() > errors_before,
+                departure::State::Refused => !has_target,
+                departure::State::Waiting | departure::State::Moving => false,
+            };
+            volumes.retain(|it| it.departure.as_ref().is_none_or(|it| it.why.is_empty() || !is_excused(it)));
             if volumes.is_empty() {
                 return self.client.set_worker_status(NodeId(home), WorkerStatus::Online).await.map_err(failed);
             }
-            patience.pause(&format!("a drain neither moves a volume nor says why: {volumes:?}")).await?;
+            patience.pause(&format!("a drain neither moves a volume nor names a true cause: {volumes:?}")).await?;
         }
     }
 

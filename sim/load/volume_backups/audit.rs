@@ -1,7 +1,5 @@
 //! An operator on call, once the cluster is healed: compares the list of problems with what really restores, and follows
 //! the remedies that it names.
-//!
-//! An error is no verdict. The exercise is repeated after one, for as long as the run's patience lasts.
 
 use std::time::Duration;
 

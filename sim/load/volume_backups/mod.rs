@@ -122,14 +122,9 @@ impl Load for VolumeBackups {
         let world = run.cluster.world.clone();
         let (mut rng, address) = (run.rng("audit of backups"), address_of(run));
         let settles = async move {
-            let patience = Patience::begin(SETTLED_MAX);
             world.ledger.repositories().storage(|storage| storage.place(address).repair());
-            for number in 0.. {
-                let outcome = exercise(&client, &world.ledger, address, number, &mut rng).await;
-                let Err(why) = outcome.map_err(|why| why.to_string()) else { break };
-                patience.pause(&format!("a volume is not backed up and restored ({why})")).await?;
-            }
-            Ok(())
+            let outcome = exercise(&client, &world.ledger, address, &mut rng).await;
+            outcome.map_err(|why| format!("a volume is not backed up and restored: {why}"))
         };
         run.ask(node.spawn(settles)).await
     }
@@ -277,22 +272,16 @@ pub(super) async fn adopt(client: &Client, volume: &str) -> Result<(), ClientErr
 
 /// Audits the bank's repository. Then backs a new bank up, updates it, restores it, goes back to the volume that was replaced,
 /// and damages its repository.
-async fn exercise(
-    client: &Client,
-    ledger: &Ledger,
-    address: &str,
-    number: u32,
-    rng: &mut RngStream,
-) -> Result<(), BoxError> {
+async fn exercise(client: &Client, ledger: &Ledger, address: &str, rng: &mut RngStream) -> Result<(), BoxError> {
     if client.is_before(format::BACKUPS).await? {
         return remove(client, &[CLERK]).await;
     }
     let has_maintenance = !client.is_before(format::REPOSITORIES).await?;
-    if has_maintenance && number == 0 {
+    if has_maintenance {
         audit::of_bank(client, ledger, address).await?;
     }
     clean_up(client, ledger).await?;
-    let name = format!("{BANK}-try{number}");
+    let name = format!("{BANK}-new");
     let owner = format!("{name}/0");
     let address = &format!("{}{name}", rng.pick(&["/", "s3:backups/"]));
     let started = async |is_meant: &(dyn Fn(&Start) -> bool + Sync)| {

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{CRAMPED, HELPER, NAME, NAP, VAULT};
 use crate::host::timer::sleep;
+use crate::oracle::timers::LONG_MS;
 use crate::oracle::workflows::{Life, SHARED_KEY, SUBMITTED_BY};
 
 /// One operation of a run's program.
@@ -106,7 +107,7 @@ pub(crate) fn draw(rng: &mut RngStream, features: Features, depth: u32) -> Vec<O
                 Op::Put
             }
             6 => Op::Scratch,
-            7 => Op::Sleep(rng.range(0, 5_000)),
+            7 => Op::Sleep(if rng.chance(300) { LONG_MS } else { rng.range(0, 5_000) }),
             8 if depth == 0 => Op::Race(rng.range(0, 5_000)),
             9 if depth < 2 => Op::Child(draw(rng, features, depth + 1)),
             10 => Op::Restart(rng.chance(500)),
