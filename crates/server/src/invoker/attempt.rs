@@ -341,7 +341,7 @@ impl Attempt<'_> {
                 return Err(Stop::Failed(format!("its content type is {:.100}, not {kind}", format!("{found:?}"))));
             }
         }
-        reading.clock = Some((self.now(), their_time(&parts.headers, sent, self.host.server.agreed_wall())));
+        reading.clock = Some((self.now(), their_time(&parts.headers, self.host.server.agreed_wall())));
         let mut decoder = Decoder::default();
         loop {
             while let Some(popped) = decoder.pop_within(self.bounds.value).transpose() {

@@ -202,13 +202,13 @@ impl Endpoint {
 }
 
 /// What a deployment's clock shows as its response is `received`. SDKs give the ends of sleeps by that clock. It is taken
-/// to be the cluster's unless the response's `Date`, which may be two seconds old, contradicts that.
-pub(super) fn their_time(headers: &http::HeaderMap, sent: WallTime, received: WallTime) -> WallTime {
+/// to be the cluster's unless the response's `Date`, which may be two seconds old, contradicts that. The clock shows
+/// at least that date, so a slow response can make a sleep longer, and never shorter.
+pub(super) fn their_time(headers: &http::HeaderMap, received: WallTime) -> WallTime {
     let parse = |text| jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text).ok();
     let date = headers.get(http::header::DATE).and_then(|date| parse(date.as_bytes()));
     WallTime(match date.and_then(|date| u64::try_from(date.as_millisecond()).ok()) {
-        Some(date) if date > received.0 => date,
-        Some(date) if date + 2_000 < sent.0 => date + received.0.saturating_sub(sent.0),
+        Some(date) if date > received.0 || date + 2_000 < received.0 => date,
         _ => received.0,
     })
 }
@@ -227,4 +227,17 @@ pub(super) fn refusal(status: http::StatusCode) -> String {
         _ => "",
     };
     format!("it answers {status}{hint}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deployments_clock_is_taken_to_be_at_most_two_seconds_after_its_date() {
+        let date = http::HeaderValue::from_static("Thu, 01 Jan 1970 00:00:10 GMT");
+        let headers = http::HeaderMap::from_iter([(http::header::DATE, date)]);
+        let assumed = |received| their_time(&headers, WallTime(received)).0;
+        assert_eq!([3_000, 10_500, 12_000, 12_001, 60_000].map(assumed), [10_000, 10_500, 12_000, 10_000, 10_000]);
+    }
 }
