@@ -159,14 +159,19 @@ pub(crate) fn put_job(it: &Source<'_, '_>) -> PutJob {
         _ => service(it),
     };
     let spec = JobSpec { name, ..spec };
-    let backup = (cairn_model::rules::backup::has_volumes(&spec) && it.one_in(2)).then(|| backup_policy(it));
+    let backup = (cairn_model::rules::backup::has_volumes(&spec) && !it.one_in(4)).then(|| backup_policy(it));
     PutJob { spec: Some(JobSpec { backup, ..spec }), ..Default::default() }
 }
 
 fn backup_policy(it: &Source<'_, '_>) -> BackupPolicy {
     BackupPolicy {
         schedule: it.text(&["", "* * * * *"]),
-        repository: it.text(&["/a", "/b", "rest:http://u:p@host/", "s3:{key:/bucket}"]),
+        // Most share an address, so that a repository is often known by the time of a maintenance.
+        repository: if it.one_in(3) {
+            it.text(&["/a", "/b", "s3:{key:/bucket}"])
+        } else {
+            "rest:http://u:p@host/".into()
+        },
         env: vec![EnvVar { name: "RESTIC_PASSWORD".into(), value: "p".into() }],
         precedes_updates: it.one_in(2),
         ..default()
@@ -218,7 +223,8 @@ pub(crate) fn schedule_maintenance(it: &Source<'_, '_>) -> ScheduleMaintenance {
 }
 
 fn backed_up_volume(it: &Source<'_, '_>) -> Volume {
-    it.row(Table::Volumes, |row: &Volume| row.backup.is_some())
+    let is_made = it.one_in(2);
+    it.row(Table::Volumes, |row: &Volume| !row.is_deleted && (row.backup.is_some() || is_made && row.is_made))
 }
 
 fn batch_job(it: &Source<'_, '_>) -> JobSpec {
