@@ -22,7 +22,7 @@ const LAYERS: &[(&str, &[&[&str]])] = &[
     ("state", &[&["storage"], &["schema"], &["command"], &["wording"], &["rows"], &["check"], &["apply"]]),
     ("worker", &[&["supervisor"]]),
     ("sdk", &[&["client"]]),
-    ("node", &[&["certificate", "scrapers"], &["remote", "needed_blobs"], &["scrub"], &["api"]]),
+    ("node", &[&["small_file"], &["certificate", "scrapers"], &["remote", "needed_blobs"], &["scrub"], &["api"]]),
 ];
 /// A longer file has more than one job.
 const LINES_MAX: usize = 1_000;
