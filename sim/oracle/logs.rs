@@ -105,7 +105,13 @@ pub struct LogsOfMembers<'a> {
 impl LogsOfMembers<'_> {
     /// A member's host: `None` if it has sent no message yet, `Some(None)` if its disk is lost.
     fn host(&self, member: NodeId) -> Option<Option<Arc<Host>>> {
-        self.sender.map_or_else(|| self.logs.hosts.get(&member).cloned(), |sender| Some(Some(sender.clone())))
+        let known = self.logs.hosts.get(&member).cloned();
+        match self.sender {
+            // The simulator has damaged this log under a running member.
+            Some(sender) if matches!(known, Some(None)) && sender.disk.suffered().rotten => known,
+            Some(sender) => Some(Some(sender.clone())),
+            None => known,
+        }
     }
 
     fn promised(&mut self, host: &Host, will_do: impl Fn(&Promised) -> bool) -> Option<&Promised> {

@@ -139,9 +139,10 @@ impl Oracle for Membership {
     /// quorum.
     fn on_message(&mut self, message: &Message, disks: &mut dyn Disks, _: &Violations) {
         let from = NodeId(message.from);
-        // If the leader's disk lacks the entry, a quorum without the leader must have it.
+        // If the leader's disk lacks the entry, a quorum without the leader must have it. `oracle/promise` reports a log that
+        // cannot be read without a cause.
         let mut knows = |index: Index| {
-            disks.commit(from, index).is_some_and(|commit| commit >= index)
+            disks.commit(from, index).is_none_or(|commit| commit >= index)
                 || disks.last(from, index).is_some_and(|last| last < index)
         };
         let is_change = |entry: &&RaftEntry| entry.get_entry_type() != EntryType::EntryNormal;
