@@ -107,10 +107,12 @@ pub fn maintainer(rows: &impl Read, row: &Repository, home: u64, now: ClusterTim
             && worker.understands >= task_rules::REPOSITORIES
             && worker.features.iter().any(|feature| feature == RESTIC)
     };
-    if worker::find(rows, cairn_model::ids::NodeId(home))?.as_ref().is_some_and(can_maintain) {
+    // The row of a removed worker looks available until its lease ends.
+    let workers = worker::of_members(rows)?;
+    if workers.iter().any(|worker| worker.id == home && can_maintain(worker)) {
         return Ok(Some(home));
     }
     let sharers = of_address(rows, key_of(row))?;
     let reaches = |worker: &Worker| sharers.iter().any(|it| is_same(it, row) && [0, worker.id].contains(&it.worker));
-    Ok(worker::of_members(rows)?.iter().find(|worker| can_maintain(worker) && reaches(worker)).map(|worker| worker.id))
+    Ok(workers.iter().find(|worker| can_maintain(worker) && reaches(worker)).map(|worker| worker.id))
 }
