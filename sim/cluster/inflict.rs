@@ -12,6 +12,7 @@ use cairn_simdisk::{Files, PowerCut};
 use futures_util::future::join;
 use madsim::time::TimeHandle;
 
+use super::disturbances::Scope;
 use super::{Cluster, JOINT_PATIENCE, wait, wait_closely};
 use crate::host::network::STALL_MAX;
 use crate::host::timer::{sleep, timeout};
@@ -20,7 +21,7 @@ use crate::oracle::disks;
 use crate::oracle::promise::Promised;
 use crate::plan::draw::CRASH_PATIENCE;
 use crate::plan::fault::{Fault, Place};
-use crate::record::trace::Note;
+use crate::record::trace::{Column, Note};
 
 /// How long a node may take to notice that its disk has free space again. It checks every second, but its clock may be
 /// frozen.
@@ -69,9 +70,19 @@ impl Cluster {
         async move {
             let trace = &cluster.world.trace;
             trace.planned(format_args!("fault {fault:?}"));
-            trace.note(|| Note::Span(format!("{fault:?}"), true));
+            let began = TimeHandle::current().elapsed();
+            let span = || Column::Faults.span(format_args!("fault at {began:.3?}"), format_args!("{fault:?}"));
+            trace.note(|| Note::Span(span(), true));
+            let scope = Scope::of(&fault, &cluster.plan, cluster.leader());
+            let disturbance = scope.map(|scope| cluster.disturbances.begin(scope));
             cluster.perform(fault).await;
-            trace.note(|| Note::Span(format!("{fault:?}"), false));
+            // A revoked worker may get its new credential only when the cluster is healed.
+            if let Some(disturbance) = disturbance
+                && !matches!(fault, Fault::Revoke { .. })
+            {
+                disturbance.end();
+            }
+            trace.note(|| Note::Span(span(), false));
         }
     }
 

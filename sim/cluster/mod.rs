@@ -1,6 +1,7 @@
 //! The members of a simulated cluster, and the faults and operator actions that are applied to them.
 
 mod credentials;
+pub(crate) mod disturbances;
 mod inflict;
 mod links;
 mod losses;
@@ -12,7 +13,7 @@ mod upgrade;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use cairn_model::history::History;
@@ -24,8 +25,10 @@ use cairn_sdk::client::Client;
 use cairn_state::machine::StateReader;
 use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
+use madsim::time::TimeHandle;
 use tokio::sync::{RwLock, oneshot};
 
+use self::disturbances::{Disturbances, Scope};
 pub use self::member::Member;
 use crate::host::network::HostId;
 use crate::host::server_backups;
@@ -33,6 +36,7 @@ use crate::host::timer::sleep;
 use crate::host::world::{Down, FailStop, Host, World};
 use crate::load::executors::Journal;
 use crate::load::protocol::Witness;
+use crate::oracle::audit::Audit;
 use crate::oracle::executors::Versions;
 use crate::oracle::placement::{GPU, GPUS};
 use crate::oracle::promise::Promised;
@@ -42,13 +46,16 @@ use crate::oracle::watch::Watch;
 use crate::oracle::{answered, bounds, fail_stops};
 use crate::plan::Plan;
 use crate::plan::fault::{Fault, Place};
+use crate::record::cost;
 use crate::record::history::Interval;
 
 /// How long a client tries one operation.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a fault waits for a step of a membership change, such as the joint configuration.
 pub(crate) const JOINT_PATIENCE: Duration = Duration::from_secs(10);
-const STATE_CHECK_PERIOD: Duration = Duration::from_secs(5);
+const AUDIT_PERIOD: Duration = Duration::from_secs(1);
+/// The state's invariants take longer to check, so only every so many audits do that.
+const AUDITS_PER_STATE_CHECK: u64 = 5;
 
 /// A member that is to be removed.
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +82,8 @@ pub struct Cluster {
     pub operator: Client,
     /// The oracles.
     pub watch: Arc<Watch>,
+    pub(crate) disturbances: Disturbances,
+    pub(crate) audit: Mutex<Audit>,
     condemned: Mutex<Vec<Condemned>>,
     /// A host runs on a cloned disk, or did recently.
     pub(crate) misleading: AtomicBool,
@@ -135,6 +144,8 @@ impl Cluster {
             endpoints,
             operator,
             watch,
+            disturbances: Disturbances::default(),
+            audit: Mutex::default(),
             condemned: Mutex::default(),
             misleading: AtomicBool::new(false),
             backs_up: AtomicBool::new(false),
@@ -281,7 +292,7 @@ impl Cluster {
                         *member.backups.lock().unwrap() = tasks;
                     }
                     let checks = node.state().map(|state| {
-                        io.spawn.spawn("checks", Box::pin(check_state(member.clone(), state, watch.clone())))
+                        io.spawn.spawn("checks", Box::pin(check_state(member.clone(), state, cluster.clone())))
                     });
                     let _revisions = compacts.then(|| {
                         let note = move |revision| {
@@ -336,6 +347,21 @@ impl Cluster {
         self.members[place].host.id
     }
 
+    /// Records what faults have left behind: machines that are off or damaged, or whose removal is pending.
+    fn note_unsound_machines(&self) {
+        let (now, condemned) = (TimeHandle::current().elapsed(), self.condemned());
+        for (place, member) in self.members.iter().enumerate() {
+            let has_never_joined = !member.founded.load(Ordering::Relaxed) && !member.host.is_up();
+            if has_never_joined || member.is_removed() {
+                continue;
+            }
+            let is_leaving = condemned.iter().any(|it| Some(it.id) == member.id());
+            let is_sound = member.id().is_some() && !member.is_rotten() && !is_leaving;
+            let until = member.host.up_since().filter(|_| is_sound).unwrap_or(now);
+            self.disturbances.note(Scope::Machine(place), until);
+        }
+    }
+
     /// Describes every member's host, for debugging a run that was stopped.
     pub fn describe(&self) -> String {
         let watched = self.watch.state();
@@ -385,11 +411,17 @@ impl Cluster {
 }
 
 /// Checks a member's state again and again, while it leads. The others have the same, as `oracle/digest` checks.
-async fn check_state(member: Arc<Member>, state: StateReader, watch: Arc<Watch>) {
-    loop {
-        sleep(STATE_CHECK_PERIOD).await;
-        if watch.leader() == member.id() && !member.rotten.load(Ordering::Relaxed) {
-            bounds::check_running(&member.host, &state, &watch.violations);
+async fn check_state(member: Arc<Member>, state: StateReader, cluster: Weak<Cluster>) {
+    for number in 1_u64.. {
+        sleep(AUDIT_PERIOD).await;
+        let Some(cluster) = cluster.upgrade() else { return };
+        if cluster.watch.leader() != member.id() || member.is_rotten() {
+            continue;
+        }
+        cluster.note_unsound_machines();
+        cost::of("audit", || cluster.audit.lock().unwrap().run(&cluster, &state));
+        if number.is_multiple_of(AUDITS_PER_STATE_CHECK) {
+            bounds::check_running(&member.host, &state, &cluster.watch.violations);
         }
     }
 }

@@ -19,8 +19,8 @@ use cairn_model::io::{
 use cairn_model::limits::WORKER_LEASE;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{
-    AttemptReading, ExecInput, ExecOutput, Exit, OrderResult, OutputRecord, Resources, VmStatus, VolumeOrder,
-    WorkerReading,
+    AttemptReading, ExecInput, ExecOutput, Exit, OrderResult, OutputRecord, Resources, VmStatus, VolumeCopy,
+    VolumeOrder, WorkerReading,
 };
 use cairn_model::rules::package::{CONTAINER, WASM};
 use cairn_model::rules::task::NAMESPACES;
@@ -128,6 +128,11 @@ impl SimLauncher {
         self.volumes.lock().get(volume).is_some_and(|it| it.manifest.role() == cairn_model::proto::v1::CopyRole::Active)
     }
 
+    /// The copies of volumes on its disk.
+    pub(crate) fn copies(&self) -> Vec<VolumeCopy> {
+        self.volumes.copies().expect("listing never fails").into_iter().map(|(copy, _)| copy).collect()
+    }
+
     /// Makes the host advertise `of` quarters of its resources.
     pub fn set_claim(&self, of: u64) {
         let claim = &mut *self.claim.lock().unwrap();
@@ -233,6 +238,7 @@ impl SimLauncher {
             self.ledger.enter(&launch.name, task);
         }
         self.ledger.served().began(self.host, launch);
+        self.ledger.processes().launched(self.host, launch);
         placement::began(self.host, &request, &self.ledger);
         if let Some((blobs, package)) = self.blobs.as_ref().zip(request.options.package.as_ref()) {
             self.ledger.served().found_files(launch, &blobs.contents(package, self.clock.now()));
@@ -290,6 +296,7 @@ impl SimLauncher {
                 child.end(&exit);
             }
             ledger.end(task, token, exit.code);
+            ledger.processes().exited(token, &exit);
             dir.exit = Some(exit);
             None
         };
@@ -486,6 +493,7 @@ impl Launcher for SimLauncher {
     fn stop(&self, token: Token, reason: Reason) -> io::Result<()> {
         self.with(token, |attempt| {
             attempt.orders.stop.get_or_insert(reason);
+            self.ledger.processes().stop_ordered(token);
         })
     }
 

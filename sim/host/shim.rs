@@ -26,6 +26,7 @@ use cairn_worker::supervisor::{Config, Effect, Event, Orders, Supervisor, Termin
 use super::vm::SimVm;
 use super::volumes::{Image, Volume};
 use crate::oracle::attempts::Ledger;
+use crate::oracle::processes::Signals;
 use crate::oracle::served::Served;
 
 /// When a program starts to pass its health probes.
@@ -106,6 +107,8 @@ pub(super) struct Shim {
     supervisor: Supervisor,
     program: Option<Program>,
     started: Option<Monotonic>,
+    /// Judges how the program is stopped, once it has started.
+    signals: Option<Signals>,
     /// When the processes that have outlived the first one exit.
     rest_exits: Option<Monotonic>,
     /// The files as the program has last read them.
@@ -128,8 +131,19 @@ impl Shim {
                 .map(|check| health::Timing::new(check.interval_ms, check.way.is_some()).with_retries(check.retries)),
         };
         let supervisor = Supervisor::new(config, now);
-        let (started, rest_exits, loaded, vm, order) = Default::default();
-        Self { supervisor, program: program(&launch.command), started, rest_exits, loaded, vm, order, rng, request }
+        let (started, signals, rest_exits, loaded, vm, order) = Default::default();
+        Self {
+            supervisor,
+            program: program(&launch.command),
+            started,
+            signals,
+            rest_exits,
+            loaded,
+            vm,
+            order,
+            rng,
+            request,
+        }
     }
 
     /// Does all that is due at `now`. Returns the exit once the attempt has ended.
@@ -149,7 +163,9 @@ impl Shim {
             events.push_back(Event::Exited(Termination { signal: Some(SIGTERM), ..Termination::default() }));
         }
         let is_torn = self.started.is_some() && self.rng.chance(TORN_READS_PERMILLE);
-        events.push_back(Event::Orders(Orders { deadline: dir.orders.deadline.filter(|_| !is_torn), ..dir.orders }));
+        let orders = Orders { deadline: dir.orders.deadline.filter(|_| !is_torn), ..dir.orders };
+        self.signals.iter_mut().for_each(|signals| signals.on_orders(&orders, now));
+        events.push_back(Event::Orders(orders));
         events.extend(dir.backup_result.take().map(Event::Exited));
         match &mut dir.freeze {
             Some(request) if !request.is_taken && self.has_started() => {
@@ -172,10 +188,17 @@ impl Shim {
         let killed = |signal| Event::Exited(Termination { signal: Some(signal), ..Termination::default() });
         while let Some(event) = events.pop_front() {
             for effect in self.supervisor.handle(now, event) {
+                match (&mut self.signals, &effect) {
+                    (Some(signals), Effect::Terminate) => signals.on_terminate(now, &ledger.violations),
+                    (Some(signals), Effect::Kill) => signals.on_kill(now, &ledger.violations),
+                    (Some(signals), Effect::Finish(exit)) => signals.on_exit(exit, now, &ledger.violations),
+                    _ => {}
+                }
                 match effect {
                     Effect::Start => {
                         self.loaded = dir.files.clone();
                         events.extend(self.start(now, volumes, ledger));
+                        self.signals = self.started.map(|_| Signals::new(&dir.launch, &orders, now));
                     }
                     Effect::Terminate if self.program.is_some_and(|program| program.is_wrapped) => {
                         self.rest_exits = Some(now + WRAPPED_EXIT);
@@ -219,9 +242,12 @@ impl Shim {
         {
             volume.image.accounts = ledger.bank().book(&dir.launch.volume);
         }
+        self.signals.iter().for_each(|signals| signals.on_running(now, &ledger.violations));
+        let answers = self.answers(now, &served);
+        ledger.processes().set_answering(dir.launch.token, answers);
         if !dir.launch.ports.is_empty() {
             let file = self.loaded.replaceable.iter().chain(&self.loaded.fixed).next().map(|(_, text)| &**text);
-            served.update(dir.launch.token, self.answers(now, &served), file.unwrap_or_default());
+            served.update(dir.launch.token, answers, file.unwrap_or_default());
         }
         None
     }

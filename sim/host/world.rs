@@ -228,6 +228,7 @@ struct Boot {
     spawn: Option<Arc<SimSpawn>>,
     /// When it last went down, in simulation time.
     off_since: Duration,
+    on_since: Duration,
 }
 
 impl Host {
@@ -247,6 +248,12 @@ impl Host {
         boot.spawn.is_none().then(|| TimeHandle::current().elapsed().saturating_sub(boot.off_since))
     }
 
+    /// When it booted, in simulation time; `None` while it is off.
+    pub(crate) fn up_since(&self) -> Option<Duration> {
+        let boot = self.boot.lock().unwrap();
+        boot.spawn.is_some().then_some(boot.on_since)
+    }
+
     /// Boots the host. Returns this boot's `Io`, and a handle to spawn tasks on it.
     ///
     /// # Panics
@@ -255,6 +262,7 @@ impl Host {
         let mut boot = self.boot.lock().unwrap();
         assert!(boot.spawn.is_none(), "host {} is on", self.id);
         boot.count += 1;
+        boot.on_since = TimeHandle::current().elapsed();
         self.trace.event(format_args!("boot {} #{}", self.id, boot.count));
         self.trace.note(|| Note::Host(self.id, "boot"));
         // A killed madsim node takes new tasks only after a restart.

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use cairn_model::ids::{NetworkId, TaskId, Token};
@@ -13,7 +13,7 @@ use madsim::time::TimeHandle;
 
 use super::guest::{Guests, Notes};
 use super::served::Served;
-use super::{Violations, served};
+use super::{Violations, processes, served};
 use crate::host::network::HostId;
 
 const ONE_LIVE: &str = "one live attempt per task";
@@ -30,6 +30,7 @@ pub struct Ledger {
     inner: Mutex<Inner>,
     guests: Notes,
     served: served::Notes,
+    processes: processes::Notes,
     bank: super::volume_backups::Notes,
     repositories: super::repositories::Notes,
     /// The violations found.
@@ -72,6 +73,11 @@ impl Ledger {
     /// What the programs of jobs have done.
     pub(crate) fn served(&self) -> Served<'_> {
         Served { notes: &self.served, violations: &self.violations }
+    }
+
+    /// The life of each attempt.
+    pub(crate) fn processes(&self) -> MutexGuard<'_, processes::Processes> {
+        self.processes.lock()
     }
 
     /// What tellers have booked, and their backups.
@@ -201,6 +207,7 @@ impl Ledger {
     /// Records the end of an attempt. `code` is its exit status if it exited by itself.
     pub fn end(&self, task: TaskId, token: Token, code: Option<i32>) {
         self.served().ended(token, code);
+        self.processes().ended(token);
         let inner = &mut *self.inner.lock().unwrap();
         if inner.live.get(&task).is_some_and(|(live, ..)| *live == token) {
             inner.live.remove(&task);

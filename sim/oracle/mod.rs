@@ -4,13 +4,15 @@
 //! durable disk contents and, at the end, the clients' records. It shares no code with what it checks, except for
 //! decoding formats.
 //!
-//! Some properties are visible to only one component, and are not in that list: [`attempts`] is called by the simulated
-//! processes, [`answered`] by a client, [`fail_stops`] and [`budget`] by the cluster, [`outcomes`], [`jobs`],
+//! Some properties are visible to only one component, and are not in that list: [`attempts`] and `processes` are called
+//! by the simulated processes, [`answered`] by a client, `audit`, [`fail_stops`] and [`budget`] by the cluster,
+//! [`outcomes`], [`jobs`],
 //! [`objects`], `placement`, `problems`, [`services`], `teams` and [`workflows`] by their loads.
 
 pub mod actors;
 pub mod answered;
 pub mod attempts;
+pub(crate) mod audit;
 pub mod authorization;
 pub mod auto_compaction;
 pub mod bounds;
@@ -41,6 +43,7 @@ pub mod objects;
 pub mod outcomes;
 pub(crate) mod placement;
 pub(crate) mod problems;
+pub(crate) mod processes;
 pub mod promise;
 pub mod quota;
 pub mod recovery;
@@ -67,6 +70,7 @@ use std::time::Duration;
 use cairn_model::consensus::Status;
 use cairn_model::entry::{Entry, Outcome};
 use cairn_model::ids::{Incarnation, Index, NodeId, Term};
+use madsim::time::TimeHandle;
 use raft::eraftpb::Message;
 
 use crate::host::world::Host;
@@ -173,6 +177,7 @@ impl Oracles {
             Box::<formats::Formats>::default(),
             Box::<auto_compaction::AutoCompaction>::default(),
             Box::<timers::ClockSwitches>::default(),
+            Box::<audit::Orders>::default(),
             Box::new(far::Far),
             Box::<failover::Recovery>::default(),
             Box::new(exactly_once::ExactlyOnce),
@@ -250,17 +255,23 @@ impl fmt::Display for Violation {
 
 /// The violations of a run, in order.
 #[derive(Default)]
-pub struct Violations(Mutex<Vec<Violation>>);
+pub struct Violations(Mutex<Vec<(Option<Duration>, Violation)>>);
 
 impl Violations {
     /// Records a violation.
     pub fn add(&self, oracle: &'static str, what: String) {
-        self.0.lock().unwrap().push(Violation { oracle, what });
+        let now = TimeHandle::try_current().map(|time| time.elapsed());
+        self.0.lock().unwrap().push((now, Violation { oracle, what }));
     }
 
     /// The violations so far.
     pub fn all(&self) -> Vec<Violation> {
-        self.0.lock().unwrap().clone()
+        self.0.lock().unwrap().iter().map(|(_, violation)| violation.clone()).collect()
+    }
+
+    /// When a violation was first recorded here, in simulation time.
+    pub(crate) fn time_of(&self, violation: &Violation) -> Option<Duration> {
+        self.0.lock().unwrap().iter().find(|(_, other)| other == violation)?.0
     }
 }
 

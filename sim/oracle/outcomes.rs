@@ -24,6 +24,8 @@ use crate::host::launcher::program;
 use crate::host::timer::{sleep, timeout};
 use crate::load::tasks::{Heard, MARK, Submission, Submissions};
 
+pub(super) const HISTORY: &str = "a task's attempts are those that ran";
+
 /// How long a stop request may take to reach the worker, in a run without faults.
 const STOP_MAX: Duration = Duration::from_secs(2);
 
@@ -118,7 +120,7 @@ pub fn check(
             violations.add("what was lost again is tried after a pause", what);
         }
         if let Some(why) = wrong_history(task, ledger) {
-            violations.add("a task's attempts are those that ran", format!("{why}: {task:?}"));
+            violations.add(HISTORY, format!("{why}: {task:?}"));
         }
         if let Some(why) = wrong_end(submission, task, ledger) {
             violations.add("a task ends as its program does", format!("{why}: {task:?}"));
@@ -191,7 +193,7 @@ fn too_early(task: &Task, badly: impl Fn(&Attempt) -> bool, mut times: u32) -> O
 }
 
 /// Compares a task's attempts with what ran, and its counts with its attempts. The other checks rely on both.
-fn wrong_history(task: &Task, ledger: &Ledger) -> Option<String> {
+pub(super) fn wrong_history(task: &Task, ledger: &Ledger) -> Option<String> {
     let ends = ledger.ends_of(TaskId(task.id));
     for Attempt { token, exit, started_ms, .. } in &task.attempts {
         if *started_ms > 0 && !ledger.has_begun(Token(*token)) {
@@ -209,6 +211,10 @@ fn wrong_history(task: &Task, ledger: &Ledger) -> Option<String> {
     let is_listed = |token: Token| token.0 < oldest || task.attempts.iter().any(|attempt| attempt.token == token.0);
     if let Some((token, _)) = ends.iter().find(|(token, _)| !is_listed(*token)) {
         return Some(format!("attempt {token} ran, and is not listed"));
+    }
+    // An instance's failures count only while they are close together.
+    if task.instance.is_some() {
+        return None;
     }
     // The attempt that a stop has ended counts as neither.
     let counted = &task.attempts[..task.attempts.len().saturating_sub(usize::from(task.stop_wanted))];

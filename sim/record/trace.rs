@@ -43,9 +43,32 @@ pub enum Note {
     },
     /// A member reports its Raft status.
     Status(NodeId, Box<Status>),
-    /// The start (`true`) or end of a span. Both have the same text.
+    /// The start (`true`) or end of a span. Both have the same text, which may begin with a column and a subject, each
+    /// followed by a tab.
     Span(String, bool),
 }
+
+/// The column of a diagram in which a span stands.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Column {
+    Faults,
+    Tasks,
+    Runs,
+    Actors,
+    /// What clients and operators did, and every other event.
+    Events,
+    Violations,
+}
+
+impl Column {
+    /// The text of a [`Note::Span`]. The spans of one `subject` share a track.
+    pub(crate) fn span(self, subject: impl fmt::Display, text: impl fmt::Display) -> String {
+        format!("{self:?}\t{subject}\t{text}")
+    }
+}
+
+/// The events that a diagram leaves out, or has from other notes.
+const UNDRAWN: [&str; 6] = ["send ", "call ", "answer ", "applied ", "launch ", "exit attempt "];
 
 /// Hashes what is written to it.
 struct Hashed<'a>(&'a mut Xxh3);
@@ -115,6 +138,13 @@ impl Trace {
             write!(Hashed(&mut inner.hash), "{what}").expect("a hash takes everything");
         }
         inner.events += 1;
+        if self.record && hashed {
+            let text = what.to_string();
+            if !UNDRAWN.iter().any(|start| text.starts_with(start)) {
+                let span = Column::Events.span(text.split([' ', ':']).next().unwrap_or_default(), &text);
+                inner.notes.extend([true, false].map(|begins| (now, Note::Span(span.clone(), begins))));
+            }
+        }
         if !inner.print && self.stop.is_none() {
             return;
         }
@@ -160,6 +190,11 @@ impl Trace {
             let now = madsim::time::TimeHandle::current().elapsed();
             self.inner.lock().unwrap().notes.push((now, note()));
         }
+    }
+
+    /// Whether the run is recorded for a diagram.
+    pub(crate) fn is_recorded(&self) -> bool {
+        self.record
     }
 
     /// What was recorded.

@@ -10,6 +10,7 @@ use cairn_model::ids::NodeId;
 use cairn_state::format;
 
 use super::{Run, Verdict};
+use crate::cluster::disturbances::Scope;
 use crate::cluster::{Condemned, Member};
 use crate::host::network::Weather;
 use crate::host::timer::sleep;
@@ -24,6 +25,11 @@ use crate::oracle::{membership, recovery};
 use crate::plan::fault::Place;
 use crate::record::cost;
 use crate::record::history::{Op, Record, Seen};
+
+/// The audit reports a doubt as open once it has lasted for five seconds.
+const SETTLE_MIN: Duration = Duration::from_secs(6);
+/// Longer than the patience of any doubt.
+const SETTLE_MAX: Duration = Duration::from_secs(900);
 
 impl Run {
     /// Heals a quorum of the voters, drawn by the plan, and checks that it serves while the other members stay broken.
@@ -46,6 +52,7 @@ impl Run {
         cluster.world.trace.event(format_args!("core {core:?}"));
         cluster.world.network.mend();
         cluster.world.network.set_weather(Weather::CALM);
+        drop(cluster.disturbances.begin(Scope::Cluster));
         for place in (0..cluster.members.len()).filter(|place| !core.contains(place)) {
             match rng.range(0, 3) {
                 0 => cluster.members[place].host.down(Down::Kill),
@@ -114,10 +121,14 @@ impl Run {
         }
         self.catch_up_under_load().await?;
         self.cluster.finish_enrolment().await.map_err(Verdict::Liveness)?;
+        self.cluster.disturbances.end_all();
         self.finish_serving().await?;
+        self.settle().await?;
+        let repairs = self.cluster.disturbances.begin(Scope::Cluster);
         self.finish_removals().await?;
         self.finish_moves().await?;
         self.finish_upgrade().await?;
+        repairs.end();
         let resumed = self.cluster.resume_workers(RECOVERY_MAX).await;
         resumed.map_err(|left| Verdict::Liveness(format!("workers do not take tasks again: {left}")))?;
         for load in self.loads.each() {
@@ -138,6 +149,28 @@ impl Run {
         let watched = self.cluster.watch.state().statuses.clone();
         membership::check_workers(&self.cluster.workers(), &watched, &self.cluster.watch.violations);
         self.check()
+    }
+
+    /// Waits until the audit has no doubt left. No operator acts meanwhile, because that could repair what the faults
+    /// have left.
+    async fn settle(&self) -> Result<(), Verdict> {
+        self.cluster.world.trace.event(format_args!("settle"));
+        let began = self.time.elapsed();
+        loop {
+            let (audited, open) = self.cluster.audit.lock().unwrap().last.clone();
+            // No audit runs while the leader's disk is rotten.
+            let is_audited = !self.cluster.members.iter().any(|member| member.is_rotten()) || audited > began;
+            if audited > began + SETTLE_MIN && open.is_empty()
+                || !is_audited && self.time.elapsed() > began + SETTLE_MIN
+            {
+                return Ok(());
+            }
+            self.check()?;
+            if self.time.elapsed() > began + SETTLE_MAX {
+                return Err(Verdict::Liveness(format!("a healed cluster does not settle: {open:?}")));
+            }
+            sleep(Duration::from_millis(500)).await;
+        }
     }
 
     /// Checks that lagging members catch up while a client keeps writing.

@@ -21,7 +21,8 @@ use madsim::time::{Instant, TimeHandle};
 
 pub use self::report::{Recording, Report, Verdict};
 use crate::bugs::mutant;
-use crate::cluster::{CLIENT_TIMEOUT, Cluster};
+use crate::cluster::disturbances::{Scope, is_fair};
+use crate::cluster::{CLIENT_TIMEOUT, Cluster, wait};
 use crate::host::timer::{sleep, sleep_until, timeout};
 use crate::host::world::{self, Seed, World};
 use crate::load::Loads;
@@ -39,13 +40,15 @@ use crate::plan::fault::Class;
 use crate::record::cost::Costs;
 use crate::record::history::{History, Record, Seen};
 use crate::record::mark::Hits;
-use crate::record::trace::{Stop, Trace};
+use crate::record::trace::{Column, Note, Stop, Trace};
 use crate::record::{cost, mark};
 
 /// The minimum time for which clients may start new operations.
 pub(crate) const LOAD_MIN: Duration = Duration::from_secs(30);
 /// How long clients may start new operations after the last fault has ended.
 pub(crate) const LOAD_AFTER: Duration = Duration::from_secs(10);
+/// In a plan with early faults, those after this time wait until the cluster has formed.
+const EARLY_FAULTS: Duration = Duration::from_secs(8);
 /// How long after the last repair all clients must have ended. One that waits for a lock has no timeout of its own.
 const LOAD_END_MAX: Duration = Duration::from_secs(3600);
 
@@ -212,7 +215,7 @@ impl Run {
             let lost = self.cluster.condemned().into_iter().filter(|lost| lost.place == place).map(|lost| lost.id);
             (member.host.id, member.id().into_iter().chain(lost).collect())
         });
-        let recording = Recording { hosts: hosts.collect(), notes: trace.take_notes() };
+        let recording = Recording { hosts: hosts.collect(), notes: self.notes_for_diagram(&verdict) };
         self.cluster.world.network.set_wiretap(None);
         let watched = self.cluster.watch.state();
         let records = self.history.records();
@@ -237,8 +240,41 @@ impl Run {
         }
     }
 
+    /// The trace's notes, the life of each attempt, and the failure.
+    fn notes_for_diagram(&self, verdict: &Verdict) -> Vec<(Duration, Note)> {
+        let (world, now) = (&self.cluster.world, self.time.elapsed());
+        if !world.trace.is_recorded() {
+            return Vec::new();
+        }
+        let mut notes = world.trace.take_notes();
+        let mut add = |from, to, text: String| {
+            notes.extend([(from, Note::Span(text.clone(), true)), (to, Note::Span(text, false))]);
+        };
+        for (token, it) in &world.ledger.processes().all {
+            let text = format!("attempt {token} {} on host {}: {}", it.name, it.host, it.outcome);
+            add(it.launched, it.ended.unwrap_or(now), Column::Tasks.span(format_args!("task {}", it.task), text));
+        }
+        match verdict {
+            Verdict::Passed => {}
+            Verdict::Safety(violations) => {
+                for violation in violations {
+                    let lists = [&self.cluster.watch.violations, &world.ledger.violations];
+                    let at = lists.iter().find_map(|list| list.time_of(violation)).unwrap_or(now);
+                    add(at, at, Column::Violations.span("violation", violation));
+                }
+            }
+            Verdict::Liveness(_) | Verdict::Crash(_) => add(now, now, Column::Violations.span("failure", verdict)),
+        }
+        notes.sort_by_key(|(at, _)| *at);
+        notes
+    }
+
     async fn phases(&self) -> Result<(), Verdict> {
-        self.cluster.world.network.set_weather(self.cluster.plan.weather);
+        let Plan { weather, flow, .. } = self.cluster.plan;
+        self.cluster.world.network.set_weather(weather);
+        if !is_fair(weather, flow) {
+            drop(self.cluster.disturbances.begin(Scope::Cluster));
+        }
         self.loads.each().for_each(|load| load.configure(self));
         self.form().await?;
         for load in self.loads.each() {
@@ -270,6 +306,11 @@ impl Run {
         if plan.early {
             return Ok(());
         }
+        self.within("the cluster forms", RECOVERY_MAX, || self.is_formed()).await
+    }
+
+    fn is_formed(&self) -> bool {
+        let plan = &self.cluster.plan;
         let target = plan.first_voters();
         let voters = || {
             let watched = self.cluster.watch.state();
@@ -278,8 +319,7 @@ impl Run {
         };
         // A server with the executor's first version must join before restarts upgrade the others, or it is refused.
         let has_joined = |place| plan.is_late(place) || self.cluster.members[place].id().is_some();
-        let is_formed = || voters() && (!plan.has_executor || (0..plan.nodes).all(has_joined));
-        self.within("the cluster forms", RECOVERY_MAX, is_formed).await
+        voters() && (!plan.has_executor || (0..plan.nodes).all(has_joined))
     }
 
     /// Runs the loads while the faults of the plan happen, and waits for both.
@@ -287,9 +327,16 @@ impl Run {
         let shared = Client::new(self.caller().0, &self.cluster.endpoints, CLIENT_TIMEOUT);
         *self.shared.lock().unwrap() = Some(shared);
         self.loads.each().for_each(|load| load.clone().start(self));
-        let began = self.time.now_instant();
+        let mut began = self.time.now_instant();
         let mut repairs = Vec::new();
+        let mut is_forming = self.cluster.plan.early;
         for (at, fault) in &self.cluster.plan.faults {
+            // Otherwise the early faults could keep the cluster from forming, and all others would hit one voter.
+            if is_forming && *at > EARLY_FAULTS {
+                sleep_until(began + EARLY_FAULTS).await;
+                began += RECOVERY_MAX - wait(RECOVERY_MAX, || self.is_formed()).await;
+                is_forming = false;
+            }
             sleep_until(began + *at).await;
             repairs.push(madsim::task::spawn(self.cluster.inflict(*fault)));
         }

@@ -1,0 +1,52 @@
+//! Nothing stays that is no longer needed: no hold, reserve, removed job or copy of a volume, and no task of a stopped job.
+
+use std::time::Duration;
+
+use cairn_model::proto::v1::CopyRole;
+use cairn_model::proto::v1::hold::Cause;
+
+use super::{Doubts, Needs, SOON, Scene};
+
+const NONE_LEFT: &str = "nothing is left over";
+
+/// The longest grace of a simulated program, which is a VM's, and the time to start its successor.
+const STOP_MAX: Duration = Duration::from_secs(75);
+
+pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts) {
+    let mut raise = |patience, what| _ = doubts.raise(NONE_LEFT, Needs::AllMachines, patience, what);
+    for (job, _) in scene.jobs.values().filter(|(job, _)| job.stopped) {
+        let mut tasks = scene.tasks.iter().filter(|task| task.job == job.name).peekable();
+        if job.removed && tasks.peek().is_none() {
+            raise(STOP_MAX, format!("the removed job {} is still there", job.name));
+        }
+        for task in tasks.filter(|task| !task.stop_wanted && task.instance.as_ref().is_some_and(|it| it.program == 0)) {
+            raise(SOON, format!("task {} of the stopped job {} is not stopped", task.id, job.name));
+        }
+    }
+    for worker in &scene.workers {
+        let id = worker.id;
+        for hold in worker.holds.iter().filter(|hold| hold.cause() == Cause::Preemption) {
+            raise(STOP_MAX, format!("worker {id} keeps the room that task {} has preempted", hold.task));
+        }
+        for reserve in worker.rollback_reserves.iter().filter(|reserve| reserve.volume.is_empty()) {
+            if scene.jobs.get(&reserve.job).is_none_or(|(job, _)| job.stopped || job.good_version == job.version) {
+                raise(SOON, format!("worker {id} keeps room for a rollback of {}", reserve.job));
+            }
+        }
+        let Some(place) = scene.place(id) else { continue };
+        for copy in scene.cluster.members[place].host.launcher.copies() {
+            let Some(volume) = scene.volumes.iter().find(|volume| volume.name == copy.name) else { continue };
+            let is_of_move = matches!(copy.role(), CopyRole::Partial | CopyRole::Incoming | CopyRole::Outgoing);
+            let is_needed = !volume.orders.is_empty() || scene.place(volume.home).is_none();
+            if is_of_move && !is_needed || volume.is_deleted && !volume.is_replaced && copy.role() != CopyRole::Foreign
+            {
+                raise(STOP_MAX, format!("worker {id} keeps {copy:?}"));
+            }
+        }
+    }
+    for volume in scene.volumes.iter().filter(|volume| !volume.reserves_on.is_empty() && volume.orders.is_empty()) {
+        if volume.attempt > 0 {
+            raise(SOON, format!("the workers {:?} keep room for a move of {}", volume.reserves_on, volume.name));
+        }
+    }
+}
