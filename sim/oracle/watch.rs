@@ -13,14 +13,15 @@ use madsim::time::TimeHandle;
 use prost::Message;
 
 use super::auto_compaction::AutoCompaction;
+use super::canonical::Canonical;
 use super::logs::{Logs, LogsOfMembers};
 use super::membership::Membership;
 use super::promise::Promised;
 use super::timers::ClockSwitches;
 use super::{Applied, Oracles, Violations, disks};
 use crate::host::world::Host;
-use crate::record::cost;
 use crate::record::trace::{Note, Trace};
+use crate::record::{cost, subjects};
 
 /// Observes the members of a run.
 pub struct Watch {
@@ -44,6 +45,9 @@ impl Observer for Watch {
         cost::of("oracles of what is applied", || {
             self.trace.event(format_args!("applied {} {} {:016x}", life.0, entry.index, outcome.digest));
             let Watched { oracles, logs, .. } = &mut *self.state();
+            if self.trace.is_recorded() && entry.index > oracles.get::<Canonical>().last().0 {
+                subjects::note(&self.trace, entry, outcome);
+            }
             let servers = oracles.get::<Membership>().servers();
             let at = TimeHandle::current().elapsed();
             let applied = Applied { member: life.0, entry, outcome, at, servers: &servers };

@@ -1,5 +1,5 @@
-//! Renders a run as a sequence diagram in one self-contained HTML file: a lane for each host, time downwards, messages
-//! between the lanes, and faults and clients beside them.
+//! Renders a run as one self-contained HTML file. Time goes downwards. Each host has a lane, with Raft's messages between
+//! the lanes; faults, tasks, runs, actors and clients have columns beside them. `diagram.js` draws it.
 
 use cairn_model::proto::v1;
 use cairn_raft::codec;
@@ -28,9 +28,9 @@ pub fn page(report: &Report, recording: &Recording) -> String {
             format!("{:?} on {}: {:?}", record.op, record.key, record.seen),
         ])).collect::<Vec<_>>(),
     });
-    // A closing tag would end the script element, even inside a string.
-    let data = data.to_string().replace("</", "<\\/");
-    include_str!("diagram.html").replace("/*DATA*/null", &data)
+    // A tag could end the script element, even inside a string.
+    let data = data.to_string().replace('<', "\\u003c");
+    include_str!("diagram.html").replace("/*SCRIPT*/", include_str!("diagram.js")).replace("/*DATA*/", &data)
 }
 
 fn note(at: f64, note: &Note) -> Value {

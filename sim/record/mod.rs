@@ -6,4 +6,5 @@ pub mod diagram;
 pub mod export;
 pub mod history;
 pub mod mark;
+pub(crate) mod subjects;
 pub mod trace;
