@@ -46,7 +46,7 @@ use cairn_model::headers;
 use cairn_model::ids::{Address, ClusterId, NodeId, Revision, Seq, SessionId};
 use cairn_model::io::ChannelError;
 use cairn_model::io::{Channel, Io, presenting};
-use cairn_model::limits::ANSWER_BYTES_MAX;
+use cairn_model::limits::{ANSWER_BYTES_MAX, SESSION_TTL};
 use cairn_model::problems::members;
 use cairn_model::proto::health::HealthCheckRequest;
 use cairn_model::proto::health::health_check_response::ServingStatus;
@@ -56,6 +56,7 @@ use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::store_client::StoreClient;
 use cairn_model::proto::v1::{self, query_reply, query_request, reply};
 use cairn_model::rules::command;
+use cairn_model::time::Monotonic;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use tonic::{Request, Status};
@@ -166,6 +167,8 @@ pub struct State {
     acknowledged: u64,
     /// Finished sequence numbers above `acknowledged`.
     ended: BTreeSet<u64>,
+    /// When the session last finished a request.
+    used: Monotonic,
     /// The endpoint that answered last.
     preferred: usize,
     /// Whether the notice callback has run for the current outage.
@@ -502,6 +505,11 @@ impl Client {
         loop {
             {
                 let mut state = self.lock();
+                // In an expired session, one lost reply would leave the command's outcome unknown.
+                let is_idle = state.next > 0 && state.acknowledged == state.next;
+                if is_idle && self.io.clock.now() >= state.used + SESSION_TTL {
+                    (state.session, state.next, state.acknowledged) = (None, 0, 0);
+                }
                 if let Some(session) = state.session {
                     state.next += 1;
                     return Ok((session, Seq(state.next)));
@@ -524,6 +532,7 @@ impl Client {
         if state.session != Some(session) {
             return;
         }
+        state.used = self.io.clock.now();
         state.ended.insert(seq.0);
         while let Some(next) = state.ended.first().copied().filter(|first| *first == state.acknowledged + 1) {
             state.ended.remove(&next);
