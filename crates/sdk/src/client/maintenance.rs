@@ -1,5 +1,7 @@
 //! Client calls for alarms, defragmentation, and the maintenance of a server's backups.
 
+use std::time::Duration;
+
 use cairn_model::ids::Address;
 use cairn_model::proto::etcdserverpb::alarm_request::AlarmAction;
 use cairn_model::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -9,6 +11,8 @@ use tonic::{Request, Status};
 
 use super::outage::Outage;
 use super::{Client, ClientError, Failure, failure};
+
+const BROKEN_CALL_PAUSE: Duration = Duration::from_millis(500);
 
 impl Client {
     /// Lists the active alarms.
@@ -30,7 +34,8 @@ impl Client {
     }
 
     /// Asks a server to maintain the repository of its scheduled backups. A repeated request has no second effect. Returns
-    /// the server's schedule, which names the request as finished once it is.
+    /// the server's schedule, which names the request as finished once it is. A call that breaks is repeated until the
+    /// client's timeout.
     #[doc(hidden)]
     pub async fn maintain_backups(
         &self,
@@ -39,12 +44,22 @@ impl Client {
     ) -> Result<Option<v1::BackupSchedule>, ClientError> {
         let address: Address = member.address.parse().map_err(|error| ClientError::Invalid(format!("{error}")))?;
         let mut operator = v1::operator_client::OperatorClient::new(self.signed(self.io.network.connect(&address)));
-        let answer = self.io.clock.timeout(self.timeout, operator.maintain(request)).await;
-        let answer = answer.map_err(|_| ClientError::Unavailable(format!("no answer within {:?}", self.timeout)))?;
-        match answer.map_err(failure) {
-            Ok(reply) => Ok(reply.into_inner().schedule),
-            Err(Failure::Final(error)) => Err(error),
-            Err(Failure::NotDone(why) | Failure::Unknown(why)) => Err(ClientError::Unavailable(why)),
+        let deadline = self.io.clock.now() + self.timeout;
+        loop {
+            let answer = self.io.clock.deadline(deadline, operator.maintain(request)).await;
+            let answer =
+                answer.map_err(|_| ClientError::Unavailable(format!("no answer within {:?}", self.timeout)))?;
+            match answer.map_err(failure) {
+                Ok(reply) => return Ok(reply.into_inner().schedule),
+                Err(Failure::Final(error)) => return Err(error),
+                Err(Failure::NotDone(why) | Failure::Unknown(why)) => {
+                    // The request's id makes it safe to repeat.
+                    if self.io.clock.now() + BROKEN_CALL_PAUSE >= deadline {
+                        return Err(ClientError::Unavailable(why));
+                    }
+                    self.io.clock.sleep(BROKEN_CALL_PAUSE).await;
+                }
+            }
         }
     }
 
