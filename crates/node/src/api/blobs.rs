@@ -33,6 +33,9 @@ use crate::needed_blobs::{self, Needed};
 
 /// How long another server may take to fetch a blob.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1_800);
+/// A connection that breaks, or a server that restarts, must not fail an upload.
+const FIND_TRIES: u32 = 10;
+const FIND_PAUSE: Duration = Duration::from_millis(500);
 /// How often a server looks for blobs that it lacks.
 const REPAIR_PERIOD: Duration = Duration::from_secs(30);
 
@@ -140,7 +143,17 @@ impl FilesService {
         }
         let ask = |address| {
             let (mut client, request) = (FilesClient::new(io.network.connect(address)), request.clone());
-            async move { (address, io.clock.timeout(patience, client.find(as_member(request))).await) }
+            let find = async move {
+                let mut tries = 1;
+                loop {
+                    match client.find(as_member(request.clone())).await {
+                        Err(status) if tries < FIND_TRIES && status.code() == tonic::Code::Unavailable => tries += 1,
+                        answer => return answer,
+                    }
+                    io.clock.sleep(FIND_PAUSE).await;
+                }
+            };
+            async move { (address, io.clock.timeout(patience, find).await) }
         };
         let mut answers: FuturesUnordered<_> = others.iter().map(ask).collect();
         let (mut holders, mut servers, mut causes) = (1, others.len() + 1, Vec::new());
