@@ -31,6 +31,9 @@ use crate::Server;
 /// How long a server stays a suspect after its log has stalled. Otherwise a slow disk would change that with each entry.
 const STALL_MEMORY: Duration = Duration::from_secs(5);
 
+/// How often a leader that suspects nobody reads the state. A report that has timed out may still be applied later.
+const SETTLED_PERIOD: Duration = Duration::from_secs(1);
+
 /// The reports that wait for the next command.
 #[derive(Default)]
 pub struct Suspicions {
@@ -99,7 +102,7 @@ async fn watch_servers(server: &Server, election_timeout: Duration) -> Result<()
         let now = clock.now();
         let heard_at = |id| if id == status.id { Some(now) } else { server.raft.heard_at(id) };
         let suspects = servers.find_suspects(&status, server.raft.persisted(), heard_at, now);
-        if status.role != Role::Leader || suspects.is_empty() && servers.is_settled {
+        if status.role != Role::Leader || suspects.is_empty() && now < servers.settled_until {
             continue;
         }
         let view = server.reader.shared_view()?;
@@ -118,7 +121,8 @@ async fn watch_servers(server: &Server, election_timeout: Duration) -> Result<()
                 changes.push(Suspicion { peer, is_suspect, renewed_ms: row.renewed_ms, last_index: 0 });
             }
         }
-        servers.is_settled = changes.is_empty() && suspects.is_empty() && !is_new;
+        let is_settled = changes.is_empty() && suspects.is_empty() && !is_new;
+        servers.settled_until = if is_settled { now + SETTLED_PERIOD } else { now };
         drop(view);
         propose(server, changes).await?;
     }
@@ -157,8 +161,8 @@ struct Servers {
     /// Those that looked suspect at the previous tick. One tick proves nothing: this server may have been paused, and
     /// not have read their frames yet.
     doubted: BTreeSet<NodeId>,
-    /// The state lists no suspect.
-    is_settled: bool,
+    /// The state has listed no suspect, and need not be read again before this.
+    settled_until: Monotonic,
 }
 
 impl Servers {
@@ -180,7 +184,7 @@ impl Servers {
             self.doubted = self.predecessor.into_iter().collect();
             self.commits.clear();
             self.stalled_until.clear();
-            self.is_settled = false;
+            self.settled_until = now;
         }
         let (_, began) = self.leadership.unwrap_or_default();
         let doubted_before = std::mem::take(&mut self.doubted);
