@@ -28,6 +28,8 @@ use crate::record::trace::{Column, Note};
 const ROOM_NOTICED: Duration = Duration::from_secs(60);
 /// How long to wait for a host to perform the disk operations that precede its power cut.
 const CUT_PATIENCE: Duration = Duration::from_secs(3);
+/// The share of disks that report damage as a read error, in thousandths.
+const CHECKSUMS_PERMILLE: u64 = 200;
 /// The maximum number of power cuts during a host's first start.
 const BIRTHS_MAX: u64 = 4;
 /// The extra delay of calls and replies to a delayed member. It is short enough that they still arrive in time.
@@ -199,6 +201,9 @@ impl Cluster {
                 self.members[node].rotten.store(true, Ordering::Relaxed);
                 self.members[node].doubtful.store(true, Ordering::Relaxed);
                 let rng = &mut self.world.rng.stream(&format!("rot at {:?}", TimeHandle::current().elapsed()));
+                if self.world.rng.stream(&format!("checksums {node}")).chance(CHECKSUMS_PERMILLE) {
+                    host(node).disk.add_checksums();
+                }
                 if stopped {
                     self.stop(node, true).await;
                 } else if damage != Damage::Row && host(node).is_up() && rng.chance(700) {

@@ -1,5 +1,6 @@
 //! The members of a simulated cluster, and the faults and operator actions that are applied to them.
 
+pub(crate) mod brief;
 mod credentials;
 pub(crate) mod disturbances;
 mod inflict;
@@ -30,6 +31,7 @@ use tokio::sync::{RwLock, oneshot};
 
 use self::disturbances::{Disturbances, Scope};
 pub use self::member::Member;
+use crate::bugs::known;
 use crate::host::network::HostId;
 use crate::host::server_backups;
 use crate::host::timer::sleep;
@@ -44,13 +46,15 @@ use crate::oracle::sessions::Sessions;
 use crate::oracle::timers::ClockSwitches;
 use crate::oracle::watch::Watch;
 use crate::oracle::{answered, bounds, fail_stops};
-use crate::plan::Plan;
 use crate::plan::fault::{Fault, Place};
+use crate::plan::{Plan, limits};
 use crate::record::cost;
 use crate::record::history::Interval;
 
 /// How long a client tries one operation.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the client of an exercise does, which a brief fault and an election must not outlast.
+pub(crate) const EXERCISE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a fault waits for a step of a membership change, such as the joint configuration.
 pub(crate) const JOINT_PATIENCE: Duration = Duration::from_secs(10);
 const AUDIT_PERIOD: Duration = Duration::from_secs(1);
@@ -98,6 +102,8 @@ pub struct Cluster {
     pub(crate) holding: Mutex<Option<HostId>>,
     /// Upgrades share this lock; a downgrade takes it exclusively.
     pub(crate) upgrading: RwLock<()>,
+    /// Held during a brief fault, and by an exercise that brings a fault of its own.
+    pub(crate) one_fault: tokio::sync::Mutex<()>,
 }
 
 impl Cluster {
@@ -154,6 +160,7 @@ impl Cluster {
             join_tokens: Mutex::default(),
             holding: Mutex::default(),
             upgrading: RwLock::default(),
+            one_fault: Default::default(),
         })
     }
 
@@ -356,10 +363,20 @@ impl Cluster {
                 continue;
             }
             let is_leaving = condemned.iter().any(|it| Some(it.id) == member.id());
-            let is_sound = member.id().is_some() && !member.is_rotten() && !is_leaving;
+            let is_sound =
+                member.id().is_some_and(|id| !self.awaits_slow_snapshot(id)) && !member.is_rotten() && !is_leaving;
             let until = member.host.up_since().filter(|_| is_sound).unwrap_or(now);
             self.disturbances.note(Scope::Machine(place), until);
         }
+    }
+
+    fn awaits_slow_snapshot(&self, id: NodeId) -> bool {
+        let leader = self.watch.leader();
+        let statuses = &self.watch.state().statuses;
+        let (Some(own), Some(leader)) = (statuses.get(&id), leader.and_then(|id| statuses.get(&id))) else {
+            return false;
+        };
+        !self.plan.catches_up_as_usual() && own.applied.0 + 1 < leader.first.0
     }
 
     /// Describes every member's host, for debugging a run that was stopped.
@@ -394,7 +411,8 @@ impl Cluster {
         };
         let lines: Vec<String> = self.members.iter().enumerate().map(line).collect();
         let cuts: Vec<String> = self.world.network.cuts().iter().map(|(from, to)| format!("{from}>{to}")).collect();
-        format!("{}\ncut: {}\nrunning: {:?}", lines.join("\n"), cuts.join(" "), self.world.ledger.live())
+        let (running, limits) = (self.world.ledger.live(), limits::describe());
+        format!("{}\ncut: {}\nrunning: {running:?}\nsmall limits: {limits}", lines.join("\n"), cuts.join(" "))
     }
 
     /// The first fail-stop that the plan's faults do not explain.
@@ -404,7 +422,7 @@ impl Cluster {
             if fail_stops::could_not_join(stop) && is_long_after_faults {
                 return false;
             }
-            fail_stops::is_excused(&self.plan, stop, |place| self.id(place))
+            fail_stops::is_excused(&self.plan, stop, |place| self.id(place)) || known::excuses("crash", &stop.why)
         };
         self.world.timed_fail_stops().into_iter().find(|stop| !is_excused(stop)).map(|(_, stop)| stop)
     }

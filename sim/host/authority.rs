@@ -35,6 +35,8 @@ pub(crate) struct Books {
     /// The server that is to be killed in the middle of its call.
     pub(crate) victim: Option<usize>,
     pub(crate) violations: Vec<String>,
+    /// The orders whose URL a server has got, and that no server has polled.
+    pub(crate) unpolled: BTreeSet<String>,
     pub(crate) failed_validations: Vec<String>,
     /// The host and the time of each certificate.
     pub(crate) issued: Vec<(String, u64)>,
@@ -155,7 +157,9 @@ impl Issuer for SimIssuer {
     async fn order(&self, _: Account<'_>, host: &str) -> Result<String, IssuerError> {
         let url = self.authority.books().orders.len().to_string();
         self.authority.books().orders.push(None);
-        self.reply(host, url).await
+        let url = self.reply(host, url).await?;
+        self.authority.books().unpolled.insert(url.clone());
+        Ok(url)
     }
 
     async fn advance(
@@ -165,6 +169,7 @@ impl Issuer for SimIssuer {
         host: &str,
         key: &str,
     ) -> Result<Option<String>, IssuerError> {
+        self.authority.books().unpolled.remove(url);
         let number: usize = url.parse().expect("the URL of an order");
         let chain = self.authority.books().orders[number].clone();
         if chain.is_none() {

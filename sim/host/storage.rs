@@ -264,6 +264,10 @@ impl Files {
         !self.is_index_rotten && self.index.iter().any(|(pack, indexed)| indexed == chunk && is_whole(pack))
     }
 
+    pub(crate) fn unindexed_packs(&self) -> BTreeMap<u64, Pack> {
+        self.packs.clone().into_iter().filter(|(id, _)| !self.index.contains_key(id)).collect()
+    }
+
     pub(crate) fn is_indexed(&self, chunk: &str) -> bool {
         self.index.values().any(|indexed| indexed == chunk)
     }

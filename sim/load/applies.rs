@@ -16,7 +16,7 @@ use cairn_sdk::client::{Client, ClientError};
 
 use super::Load;
 use super::http::is_planned;
-use crate::cluster::CLIENT_TIMEOUT;
+use crate::cluster::{CLIENT_TIMEOUT, EXERCISE_TIMEOUT};
 use crate::oracle::Violations;
 use crate::oracle::jobs::Patience;
 use crate::oracle::recovery::RECOVERY_MAX;
@@ -74,7 +74,7 @@ impl Load for Applies {
         if !is_planned(run) {
             return Ok(());
         }
-        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let (client, node) = run.client(EXERCISE_TIMEOUT);
         let ended = async move {
             let patience = Patience::begin(RECOVERY_MAX * 2);
             loop {

@@ -14,7 +14,7 @@ use cairn_sdk::client::{Client, ClientError};
 use super::Load;
 use super::services::packages::add_image;
 use super::services::specs::{CRASHES_LATE, GOOD, SICK, SLOW, parts, version};
-use crate::cluster::{CLIENT_TIMEOUT, Cluster};
+use crate::cluster::{CLIENT_TIMEOUT, Cluster, EXERCISE_TIMEOUT};
 use crate::host::timer::timeout;
 use crate::oracle::jobs::Patience;
 use crate::oracle::networks::{Calls, call};
@@ -80,15 +80,11 @@ impl Load for Containers {
         if !run.cluster.plan.has_networks {
             return Ok(());
         }
-        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let (client, node) = run.client(EXERCISE_TIMEOUT);
         let (cluster, mut rng) = (run.cluster.clone(), run.rng("healed containers"));
         cluster.members.iter().filter_map(|it| it.host.overlay()).for_each(|overlay| overlay.kernel().faults = None);
         let settles = async move {
-            let patience = Patience::begin(SETTLED_MAX);
-            while let Err(why) = exercise(&client, &cluster, &mut rng).await.map_err(|why| why.to_string()) {
-                patience.pause(&format!("containers do not settle ({why})")).await?;
-            }
-            Ok(())
+            exercise(&client, &cluster, &mut rng).await.map_err(|why| format!("containers do not settle: {why}"))
         };
         run.ask(node.spawn(settles)).await
     }
@@ -221,7 +217,7 @@ async fn exercise(client: &Client, cluster: &Cluster, rng: &mut RngStream) -> Re
     delete_volumes(client, cluster).await?;
     if !client.is_before(format::SHARED_MOVES).await? {
         put(client, FRONT, ENDS, 1, rng, |service, _, _| service.set_restart(v1::service::Restart::OnFailure)).await?;
-        move_sharers(client, rng).await?;
+        move_sharers(client, cluster, rng).await?;
         let patience = Patience::begin(SETTLED_MAX);
         while client.get_job(FRONT).await?.job.is_none_or(|job| job.finished.is_none()) {
             patience.pause("a service that has exited with 0 does not finish").await?;
@@ -243,14 +239,14 @@ async fn delete_volumes(client: &Client, cluster: &Cluster) -> Result<(), BoxErr
 }
 
 /// Joins two volumes for a service that mounts both, and moves all with one order. Each start checks their data.
-async fn move_sharers(client: &Client, rng: &mut RngStream) -> Result<(), BoxError> {
+async fn move_sharers(client: &Client, cluster: &Cluster, rng: &mut RngStream) -> Result<(), BoxError> {
     for name in [STORE, FILES] {
         put(client, name, GOOD, 1, rng, |_, _, _| {}).await?;
     }
     put(client, SIDECAR, "sim 1000000000 0 stubborn", 1, rng, |_, options, _| mount_files(options)).await?;
     let home = healthy_on(client, STORE).await?;
     healthy_on(client, FILES).await?;
-    order(client, FILES, volume_order::Verb::Move, home, rng).await?;
+    move_volume(client, cluster, FILES, home, rng).await?;
     healthy_on(client, SIDECAR).await?;
     let mut others = client.list_workers().await?.into_iter().filter(|it| it.id != home);
     if !others
@@ -258,12 +254,29 @@ async fn move_sharers(client: &Client, rng: &mut RngStream) -> Result<(), BoxErr
     {
         return Ok(());
     }
-    order(client, STORE, volume_order::Verb::Move, 0, rng).await?;
+    move_volume(client, cluster, STORE, 0, rng).await?;
     let target = healthy_on(client, STORE).await?;
     if healthy_on(client, FILES).await? != target || healthy_on(client, SIDECAR).await? != target {
         return Err("the sharers have not moved together".into());
     }
     Ok(())
+}
+
+/// A move may fail only if the simulator has made a disk fail meanwhile. It is then ordered again.
+async fn move_volume(
+    client: &Client,
+    cluster: &Cluster,
+    job: &str,
+    to: u64,
+    rng: &mut RngStream,
+) -> Result<(), ClientError> {
+    loop {
+        let errors_before = cluster.world.ledger.volume_errors();
+        match order(client, job, volume_order::Verb::Move, to, rng).await {
+            Err(_) if cluster.world.ledger.volume_errors() > errors_before => {}
+            result => return result,
+        }
+    }
 }
 
 /// The worker of a service, once that is healthy.

@@ -14,7 +14,7 @@ use cairn_sdk::client::Client;
 use futures_util::future::join_all;
 
 use super::Load;
-use crate::cluster::CLIENT_TIMEOUT;
+use crate::cluster::{CLIENT_TIMEOUT, EXERCISE_TIMEOUT};
 use crate::oracle::jobs;
 use crate::oracle::served::UNTRIGGERED;
 use crate::plan::fault::Class;
@@ -63,7 +63,7 @@ impl Load for Jobs {
         if !self.0.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let (client, node) = run.client(EXERCISE_TIMEOUT);
         let watch = run.cluster.watch.clone();
         let plan = &run.cluster.plan;
         // Scheduled times are skipped by a clock jump, or by an outage longer than the schedule's period.

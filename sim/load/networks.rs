@@ -18,7 +18,7 @@ use cairn_state::task;
 
 use super::vms::User;
 use super::{Load, team, vms};
-use crate::cluster::{CLIENT_TIMEOUT, Cluster};
+use crate::cluster::{CLIENT_TIMEOUT, Cluster, EXERCISE_TIMEOUT};
 use crate::host::timer::timeout;
 use crate::oracle::jobs::Patience;
 use crate::oracle::networks::{CONFINED, deliver};
@@ -91,7 +91,7 @@ impl Load for Networks {
         if !run.cluster.plan.has_networks {
             return Ok(());
         }
-        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let (client, node) = run.client(EXERCISE_TIMEOUT);
         let cluster = run.cluster.clone();
         cluster.members.iter().filter_map(|it| it.host.overlay()).for_each(|overlay| overlay.kernel().faults = None);
         let user =

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::Load;
-use crate::cluster::CLIENT_TIMEOUT;
+use crate::cluster::{CLIENT_TIMEOUT, EXERCISE_TIMEOUT};
 use crate::oracle::{lists, problems};
 use crate::run::{Run, Verdict};
 
@@ -44,7 +44,7 @@ impl Load for Operator {
         if !is_present(run) {
             return Ok(());
         }
-        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let (client, node) = run.client(EXERCISE_TIMEOUT);
         let watch = run.cluster.watch.clone();
         let asks = async move {
             problems::await_leader_event(&client).await?;

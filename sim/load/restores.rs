@@ -37,25 +37,28 @@ impl Load for Restores {
         if !run.cluster.plan.has_backups() && !run.rng("has a restore").chance(RESTORES_PERMILLE) {
             return Ok(());
         }
-        run.ask(start(&run.cluster.world)).await
+        let (hosts, drill) = start(&run.cluster.world);
+        run.cluster.drill_under_brief_faults(&hosts, run.ask(drill)).await
     }
 }
 
-fn start(world: &Arc<World>) -> madsim::task::JoinHandle<Result<(), String>> {
+fn start(world: &Arc<World>) -> (Vec<Arc<Host>>, madsim::task::JoinHandle<Result<(), String>>) {
     let ledger = Arc::<Ledger>::default();
     let [old, new] = [(); 2].map(|()| world.host_with(ledger.clone()));
     let workers = [(); WORKERS].map(|()| world.host_with(ledger.clone()));
     let (io, node) = world.host().boot();
     let [before, client] = [&old, &new].map(|server| Client::new(io.clone(), &[server.address(0)], PATIENCE));
+    let hosts = Vec::from_iter([&old, &new].into_iter().chain(&workers).cloned());
     let mut drill =
         Drill { rng: world.rng.stream("restore"), world: world.clone(), ledger, old, new, workers, before, client };
-    node.spawn(async move {
+    let drill = node.spawn(async move {
         let result = drill.run().await.map_err(|why| format!("a restored cluster does not recover: {why}"));
         for violation in drill.ledger.violations.all() {
             drill.expect(false, &violation.what);
         }
         result
-    })
+    });
+    (hosts, drill)
 }
 
 struct Drill {
@@ -269,7 +272,7 @@ mod tests {
     fn a_restore_of_an_old_backup_does_no_harm() {
         let failure = |seed| {
             let outcome = world::run(world::Seed(seed), Trace::default(), |world| async move {
-                let result = super::start(&world).await.unwrap();
+                let result = super::start(&world).1.await.unwrap();
                 assert!(world.ledger.violations.all().is_empty(), "{:?}", world.ledger.violations.all());
                 result.unwrap();
             });

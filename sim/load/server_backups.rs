@@ -16,12 +16,13 @@ use cairn_worker::repository::Session;
 
 use super::Load;
 use super::volume_backups::MODES;
-use crate::cluster::{self, CLIENT_TIMEOUT, Cluster};
+use crate::cluster::{self, CLIENT_TIMEOUT, Cluster, EXERCISE_TIMEOUT};
 use crate::host::restic::SimRestic;
 use crate::host::server_backups::ADDRESS;
 use crate::host::storage::{Backup, Mishap};
 use crate::host::timer::timeout;
 use crate::oracle::jobs::Patience;
+use crate::oracle::problems;
 use crate::oracle::repositories::{REMEDY, Repositories};
 use crate::run::{Run, Verdict};
 
@@ -87,7 +88,7 @@ impl Load for ServerBackups {
         if !is_active(run) {
             return Ok(());
         }
-        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let (client, node) = run.client(EXERCISE_TIMEOUT);
         let mut operator = Operator { client, cluster: run.cluster.clone(), rng: run.rng("audit of servers") };
         let settles = async move {
             operator.repositories().storage(|storage| storage.place(ADDRESS).repair());
@@ -190,11 +191,8 @@ impl Operator {
 
     /// The texts of a server's problems of one kind.
     async fn problems(&self, member: &Member, kind: &str) -> Result<Vec<String>, BoxError> {
-        let mut problems = self.client.overview(false).await?.problems;
+        let mut problems = problems::of_all_servers(&self.client, &self.cluster).await?;
         problems.retain(|it| it.name == member.id.to_string());
-        if let Some(other) = problems.iter().find(|it| it.kind.starts_with("member_")) {
-            return Err(other.text.clone().into());
-        }
         Ok(problems.into_iter().filter(|it| it.kind == kind).map(|it| it.text).collect())
     }
 
@@ -214,7 +212,10 @@ impl Operator {
             }
         }
         self.repositories().end_pardon(ADDRESS, true);
+        // No check can see the damage of a pack that a running backup has yet to index, so those are spared here.
+        let mut unindexed = self.repositories().storage(|storage| storage.place(ADDRESS).files.unindexed_packs());
         self.befall(Mishap::DAMAGE);
+        self.repositories().storage(|storage| storage.place(ADDRESS).files.packs.append(&mut unindexed));
         self.check_download().await?;
         for member in &servers {
             let began = self.repositories().now();

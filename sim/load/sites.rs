@@ -32,6 +32,8 @@ const LATE: &str = "late.test";
 const WRONG: &str = "wrong.test";
 const OWN: &str = "own.test";
 
+const SECOND_BACKOFF: Duration = Duration::from_secs(5 * 60);
+
 pub(crate) struct Sites;
 
 #[async_trait(?Send)]
@@ -40,11 +42,12 @@ impl Load for Sites {
         if !run.cluster.plan.has_sites() && !run.rng("has sites").chance(SITES_PERMILLE) {
             return Ok(());
         }
-        run.ask(start(&run.cluster.world)).await
+        let (hosts, drill) = start(&run.cluster.world);
+        run.cluster.drill_under_brief_faults(&hosts, run.ask(drill)).await
     }
 }
 
-fn start(world: &Arc<World>) -> madsim::task::JoinHandle<Result<(), String>> {
+fn start(world: &Arc<World>) -> (Vec<Arc<Host>>, madsim::task::JoinHandle<Result<(), String>>) {
     let ledger = Arc::default();
     let hosts = Vec::from_iter((0..3).map(|_| world.host_with(Arc::clone(&ledger))));
     for host in &hosts {
@@ -54,15 +57,16 @@ fn start(world: &Arc<World>) -> madsim::task::JoinHandle<Result<(), String>> {
     let (io, node) = world.host().boot();
     let client = Client::new(io, &Vec::from_iter(hosts.iter().map(|host| host.address(0))), Duration::from_secs(120));
     let drill = Drill { authority: Authority::new(hosts.clone(), world.rng.stream("authority")), hosts, client };
-    let world = world.clone();
-    node.spawn(async move {
+    let (world, hosts) = (world.clone(), drill.hosts.clone());
+    let drill = node.spawn(async move {
         let result = drill.run().await.map_err(|why| format!("a site does not go live: {why}"));
         for violation in drill.authority.books().violations.drain(..) {
             world.ledger.violations.add("a CA's limits are kept", violation);
         }
         drill.hosts.iter().for_each(|host| host.down(Down::Power(CLEAN_CUT)));
         result
-    })
+    });
+    (hosts, drill)
 }
 
 struct Drill {
@@ -128,7 +132,13 @@ impl Drill {
     /// Waits for a condition. Meanwhile the operator asks for retries all the time, and the CA's victims die.
     async fn until(&self, seconds: u64, what: &str, holds: impl Fn(&str) -> bool) -> Result<(), BoxError> {
         let mut problems = String::new();
-        for _ in 0..seconds / 2 {
+        let mut polls = seconds / 2;
+        while polls > 0 {
+            polls -= 1;
+            // A leader was replaced before it had stored its order. That costs the host an attempt.
+            if polls == 0 && !std::mem::take(&mut self.authority.books().unpolled).is_empty() {
+                polls = SECOND_BACKOFF.as_secs() / 2;
+            }
             let victim = self.authority.books().victim.take();
             if let Some(server) = victim {
                 self.hosts[server].down(Down::Kill);

@@ -12,7 +12,7 @@ use cairn_model::proto::v1::{EnvVar, Resources, TaskSpec};
 use cairn_sdk::client::{Client, ClientError};
 
 use super::Load;
-use crate::cluster::CLIENT_TIMEOUT;
+use crate::cluster::{CLIENT_TIMEOUT, EXERCISE_TIMEOUT};
 use crate::host::world::World;
 use crate::oracle::formats::Formats;
 use crate::oracle::outcomes;
@@ -70,7 +70,7 @@ impl Load for Submissions {
         if cluster.plan.submitters == 0 {
             return Ok(());
         }
-        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let (client, node) = run.client(EXERCISE_TIMEOUT);
         let (watch, ledger, submissions) = (cluster.watch.clone(), cluster.world.ledger.clone(), self.clone());
         let newest = watch.state().oracles.get::<Formats>().newest_since();
         let known = (cluster.plan.is_undisturbed(), newest.map(|(since, _)| since));

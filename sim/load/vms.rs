@@ -21,7 +21,7 @@ use cairn_state::task;
 
 use super::Load;
 use super::services::specs::service;
-use crate::cluster::{CLIENT_TIMEOUT, Cluster, Member};
+use crate::cluster::{CLIENT_TIMEOUT, Cluster, EXERCISE_TIMEOUT, Member};
 use crate::host::timer::timeout;
 use crate::host::volumes::Image;
 use crate::oracle::attempts::Ledger;
@@ -100,7 +100,7 @@ impl Load for Vms {
         if !self.0.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let (client, node) = run.client(EXERCISE_TIMEOUT);
         let cluster = run.cluster.clone();
         let recovers = async move {
             let patience = Patience::begin(RUNNING_MAX);

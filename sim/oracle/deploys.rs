@@ -1,7 +1,8 @@
 //! Oracle: what the customers of an application of actors expect while it is deployed.
 //!
 //! In every run, no message is handled twice or out of order, a singleton runs once, and a helper ends with its
-//! activation. In a run without faults, no call fails or hangs, and every accepted message is handled.
+//! activation. No call fails or hangs, and every accepted message is handled, in a run without faults and in the deploys
+//! on a healed cluster, also under brief faults. Only a broken connection may lose a message there.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -10,7 +11,7 @@ use super::actors::SUCCESSOR;
 use super::{Evidence, Oracle, Violations};
 use crate::load::deploys::{Deploys, POOL};
 
-/// Holds only in runs without faults.
+/// Does not hold during the plan's faults.
 pub const GRACEFUL: &str = "a deploy fails no call and loses no message";
 /// Holds in every run.
 pub const TRIAL: &str = "a version that cannot start an actor fails its trial, or is reported as unproven";
@@ -23,6 +24,8 @@ pub struct Ledger(Mutex<Seen>);
 #[derive(Default)]
 struct Seen {
     numbers: u64,
+    /// Messages up to this number may be lost.
+    excused_up_to: u64,
     /// The last number that was drawn while a node was stopping.
     last_stop: u64,
     /// The sender and the address of each message that no handler has had.
@@ -89,9 +92,17 @@ impl Ledger {
         }
     }
 
+    /// Forgets the failed calls and the lost messages so far, which the plan's faults explain.
+    pub(crate) fn excuse_losses(&self) {
+        let mut seen = self.seen();
+        seen.faults.retain(|(promise, _)| *promise != GRACEFUL);
+        seen.excused_up_to = seen.numbers;
+    }
+
     /// Demands that all messages so far were handled.
     pub fn demand_all(&self) {
-        let unhandled = self.seen().unhandled.clone();
+        let excused_up_to = self.seen().excused_up_to;
+        let unhandled = self.seen().unhandled.clone().split_off(&(excused_up_to + 1));
         if !unhandled.is_empty() {
             self.fault(GRACEFUL, format!("never handled: {unhandled:?}"));
         }
@@ -104,7 +115,8 @@ pub struct Promises;
 impl Oracle for Promises {
     fn at_end(&self, evidence: &Evidence<'_>, violations: &Violations) {
         for (promise, what) in &evidence.loads.get::<Deploys>().ledger.seen().faults {
-            if *promise != GRACEFUL || evidence.plan.is_undisturbed() {
+            let is_healed = !evidence.plan.beyond_budget && evidence.plan.weather.reset_per_100k == 0;
+            if *promise != GRACEFUL || is_healed {
                 violations.add(promise, what.clone());
             }
         }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_model::proto::v1::{GetJobReply, Job, JobRun, JobSpec, ListEvents, RunPhase, Task, TaskPhase};
+use cairn_model::proto::v1::{GetJobReply, Job, JobRun, JobSpec, JobSummary, ListEvents, RunPhase, Task, TaskPhase};
 use cairn_sdk::client::{Client, ClientError};
 use madsim::time::{Instant, TimeHandle};
 
@@ -106,7 +106,7 @@ impl Patience {
 
 async fn all(client: &Client) -> Result<Vec<GetJobReply>, ClientError> {
     let mut jobs = Vec::new();
-    for summary in client.list_jobs("").await?.jobs {
+    for summary in list(client).await? {
         jobs.push(client.get_job(&summary.job.unwrap_or_default().name).await?);
     }
     Ok(jobs)
@@ -148,4 +148,17 @@ fn wrong(run: &JobRun, spec: &JobSpec, tasks: &BTreeMap<u64, Task>) -> Option<St
         }
     }
     None
+}
+
+/// Lists all jobs.
+pub(crate) async fn list(client: &Client) -> Result<Vec<JobSummary>, ClientError> {
+    let mut jobs: Vec<JobSummary> = Vec::new();
+    loop {
+        let after = jobs.last().and_then(|last| last.job.as_ref()).map_or("", |job| &job.name);
+        let page = client.list_jobs(after).await?;
+        jobs.extend(page.jobs);
+        if !page.more {
+            return Ok(jobs);
+        }
+    }
 }

@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
+use cairn_model::io::BoxError;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{
-    Job, JobRun, ListEvents, ListRuns, MemberRole, Run, RunPhase, RunState, Worker, WorkerStatus,
+    Job, JobRun, ListEvents, ListRuns, MemberRole, Problem, Run, RunPhase, RunState, Worker, WorkerStatus,
 };
 use cairn_sdk::client::{Client, ClientError};
 
@@ -16,6 +17,8 @@ use super::canonical::Canonical;
 use super::jobs::Patience;
 use super::recovery::RECOVERY_MAX;
 use super::watch::Watch;
+use crate::cluster::Cluster;
+use crate::cluster::brief::AFTERMATH;
 
 const LISTED: &str = "the list of problems says what is wrong";
 
@@ -29,7 +32,7 @@ struct Seen {
 
 async fn read(client: &Client) -> Result<Seen, ClientError> {
     let mut jobs = Vec::new();
-    for summary in client.list_jobs("").await?.jobs.into_iter().filter(|summary| summary.run.is_some()) {
+    for summary in super::jobs::list(client).await?.into_iter().filter(|summary| summary.run.is_some()) {
         let reply = client.get_job(&summary.job.unwrap_or_default().name).await?;
         let is_batch = reply.versions.last().and_then(|it| it.spec.as_ref()).is_some_and(|it| it.service.is_none());
         jobs.extend(reply.job.filter(|_| is_batch).map(|job| (job, reply.runs)));
@@ -84,6 +87,19 @@ pub(crate) async fn await_current_list(client: &Client, watch: &Watch) -> Result
         patience.pause("a healed cluster still lists a missing leader, or a member that is behind").await?;
     }
     Ok(())
+}
+
+/// The problems of a healed cluster, from a list that has heard every server. Only a brief fault may delay that.
+pub(crate) async fn of_all_servers(client: &Client, cluster: &Cluster) -> Result<Vec<Problem>, BoxError> {
+    let patience = Patience::begin(4 * AFTERMATH);
+    loop {
+        let problems = client.overview(false).await?.problems;
+        match problems.iter().find(|it| it.kind == "no_leader" || it.kind.starts_with("member_")) {
+            None => return Ok(problems),
+            Some(doubt) if cluster.may_flicker() => patience.pause(&doubt.text).await?,
+            Some(doubt) => return Err(doubt.text.clone().into()),
+        }
+    }
 }
 
 /// A simulated attempt takes as many bytes as its token.

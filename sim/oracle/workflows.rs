@@ -246,7 +246,7 @@ pub(crate) fn is_poison(ops: &[Op]) -> bool {
 }
 
 /// All pages of a listing.
-pub(super) async fn list(client: &Client, mut asked: ListRuns) -> Result<Vec<Run>, ClientError> {
+pub(crate) async fn list(client: &Client, mut asked: ListRuns) -> Result<Vec<Run>, ClientError> {
     let mut runs = Vec::new();
     loop {
         let page = client.list_runs(asked.clone()).await?;

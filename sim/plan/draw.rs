@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use cairn_model::history::History;
 use cairn_model::io::RngStream;
-use cairn_model::limits::{CLOCK_DRIFT_PPM_MAX, FREE_SPACE_FLOOR};
+use cairn_model::limits::{CLOCK_DRIFT_PPM_MAX, FREE_SPACE_FLOOR, SNAPSHOT_CHUNK_BYTES};
+use cairn_raft::core::Flow;
 use cairn_simdisk::{Damage, DiskOp, Files, PowerCut};
 use cairn_state::format;
 
@@ -18,6 +19,8 @@ use crate::record::mark::Marks;
 pub const MOVES_MAX: u16 = 3;
 /// The maximum number of faults that lose a member's data.
 const LOSSES_MAX: usize = 4;
+/// Of the plans that draw a wrong disk, these keep it in place of their other faults, in thousandths.
+const WRONG_DISK_PERMILLE: u64 = 200;
 /// How long a crash fault waits for its host to hit a mark.
 pub const CRASH_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -44,7 +47,7 @@ fn rough(rng: &mut RngStream) -> Weather {
         repeat_permille: maybe(rng, 500, 200),
         replay_per_100k: maybe(rng, 500, 1000),
         corrupt_per_100k: maybe(rng, 300, 500),
-        reset_per_100k: maybe(rng, 300, 500),
+        reset_per_100k: maybe(rng, 500, 500),
         bytes_per_ms: if rng.chance(200) { rng.range(10, 200) } else { 0 },
     }
 }
@@ -263,9 +266,11 @@ pub(crate) fn faults(rng: &mut RngStream, nodes: usize) -> Vec<(Duration, Fault)
         .collect();
     faults.sort_by_key(|(at, _)| *at);
     // A wrong disk is detected through what peers hear from its owner, so no other fault may interfere.
-    if faults.iter().any(|(_, fault)| matches!(fault, Fault::WrongDisk { .. })) {
-        faults
-            .retain(|(_, fault)| nodes >= 3 && matches!(fault, Fault::WrongDisk { node, other, .. } if node != other));
+    let is_wrong_disk = |(_, fault): &(Duration, Fault)| matches!(fault, Fault::WrongDisk { .. });
+    if nodes >= 3 && faults.iter().any(is_wrong_disk) && rng.chance(WRONG_DISK_PERMILLE) {
+        faults.retain(is_wrong_disk);
+    } else {
+        faults.retain(|fault| !is_wrong_disk(fault));
     }
     bound(&mut faults, nodes, |fault, late| match fault {
         // The founder cannot join late, and at most half of the members may.
@@ -454,6 +459,56 @@ pub(super) fn team(rng: &mut RngStream, plan: &mut Plan) {
         }
     }
     plan.faults.sort_by_key(|(at, _)| *at);
+}
+
+/// In some plans, makes faults recur just after their end, while the cluster recovers from them.
+pub(super) fn recurrences(rng: &mut RngStream, plan: &mut Plan) {
+    if plan.faults.len() > 20 || !rng.chance(200) {
+        return;
+    }
+    for (mut at, fault) in plan.faults.clone() {
+        let is_bounded =
+            fault.is_loss() || matches!(fault, Fault::Move { .. } | Fault::LateMove { .. } | Fault::Upgrade { .. });
+        if is_bounded || fault.span().is_zero() || !rng.chance(500) {
+            continue;
+        }
+        let mut span = fault.span();
+        for _ in 0..rng.range(1, 3) {
+            let pause_max = *rng.pick(&[50, 500, 3_000]);
+            at += span + Duration::from_millis(rng.range(1, pause_max));
+            span = span.min(Duration::from_millis(rng.range(1, 6_000)));
+            plan.faults.push((at, fault.with_span(span)));
+        }
+    }
+    plan.faults.sort_by_key(|(at, _)| *at);
+}
+
+/// In some plans, gives each server's disk another amount of free space for as long as the faults last.
+pub(super) fn disk_sizes(rng: &mut RngStream, plan: &mut Plan) {
+    let Some((last, _)) = plan.faults.last().copied() else { return };
+    let is_misled = plan.faults.iter().any(|(_, fault)| matches!(fault, Fault::WrongDisk { .. }));
+    if is_misled || plan.early || !rng.chance(40) {
+        return;
+    }
+    for node in 0..plan.nodes {
+        let left = FREE_SPACE_FLOOR + *rng.pick(&[64 << 10, 1 << 20, 4 << 20, 1 << 30]);
+        plan.faults.insert(0, (Duration::ZERO, Fault::Full { node, left, span: last + Duration::from_secs(5) }));
+    }
+}
+
+/// In some plans, makes a few clients write values of up to a megabyte over links of 10 to 50 Mbit/s.
+pub(super) fn bulk(rng: &mut RngStream, plan: &mut Plan) {
+    let is_misled = plan.faults.iter().any(|(_, fault)| matches!(fault, Fault::WrongDisk { .. }));
+    if is_misled || plan.aim.is_some() || plan.keys_quota.is_some() || plan.loud_permille > 0 || !rng.chance(100) {
+        return;
+    }
+    let delay_max = Duration::from_millis(rng.range(2, 20));
+    plan.weather = Weather { delay_max, bytes_per_ms: rng.range(1_250, 6_250), ..Weather::CALM };
+    plan.value_bytes = *rng.pick(&[200_000, 1_000_000, 1_400_000]);
+    (plan.clients, plan.operations, plan.keys) = (plan.clients.min(3), rng.range(4, 12), plan.keys.min(2));
+    (plan.readers, plan.watchers, plan.users) = (0, plan.watchers.min(1), 0);
+    plan.flow = Flow::default();
+    plan.chunk_bytes = SNAPSHOT_CHUNK_BYTES;
 }
 
 /// One fault of each kind, for a cluster of `nodes` members.

@@ -4,6 +4,7 @@
 pub mod aim;
 pub mod draw;
 pub mod fault;
+pub(crate) mod limits;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,7 +14,7 @@ use cairn_model::history::History;
 use cairn_model::io::{Io, Rng, RngStream, Tokens};
 use cairn_model::limits::{
     CLOCK_DRIFT_PPM_MAX, ELECTION_TIMEOUT, ELECTION_TIMEOUT_MIN, EVENTS_MAX, LOG_BYTES_KEPT, LOG_ENTRIES_KEPT,
-    READ_BYTES_MAX, SNAPSHOT_CHUNK_BYTES, TAIL_BYTES_MAX, VOTERS_TARGET_MAX,
+    READ_BYTES_MAX, SNAPSHOT_CHUNK_BYTES, TAIL_BYTES_MAX, TICK, VOTERS_TARGET_MAX,
 };
 use cairn_node::Role;
 use cairn_raft::core::Flow;
@@ -260,6 +261,22 @@ impl Plan {
         self.faults.iter().all(far) && self.weather == Weather::CALM && room && keeps_up
     }
 
+    /// Whether a single value keeps a link busy for longer than a heartbeat's period.
+    pub(crate) fn has_bulk(&self) -> bool {
+        self.weather.bytes_per_ms > 0 && self.value_bytes as u64 / self.weather.bytes_per_ms >= TICK.as_millis() as u64
+    }
+
+    /// Whether the cluster gets over a server's fault as soon as with the default settings. Elections may be slower,
+    /// and a tiny log may need a snapshot, which takes long in tiny chunks.
+    pub(crate) fn recovers_as_usual(&self) -> bool {
+        self.election_timeout_max() <= ELECTION_TIMEOUT && self.catches_up_as_usual()
+    }
+
+    pub(crate) fn catches_up_as_usual(&self) -> bool {
+        let keeps_log = self.retention.entries == LOG_ENTRIES_KEPT && self.retention.bytes == LOG_BYTES_KEPT;
+        keeps_log || self.chunk_bytes == SNAPSHOT_CHUNK_BYTES
+    }
+
     /// Whether no clock jumps or drifts.
     pub fn has_true_clocks(&self) -> bool {
         self.clocks_hold() && !self.faults.iter().any(|(_, fault)| fault.class() == Class::Clock)
@@ -470,7 +487,7 @@ impl Plan {
                 in_memory: *load.pick(&[0, 2_000, TAIL_BYTES_MAX, TAIL_BYTES_MAX]),
             },
             flow: flow(&mut rng.stream("plan/flow")),
-            chunk_bytes: *load.pick(&[1, 100, SNAPSHOT_CHUNK_BYTES]),
+            chunk_bytes: *load.pick(&[1, 100, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_CHUNK_BYTES]),
             keys_quota: None,
             history: History::All,
             events_max: *rng.stream("plan/events").pick(&[1, 3, EVENTS_MAX]),
@@ -497,6 +514,9 @@ impl Plan {
             draw::users(&mut rng.stream("plan/guests"), &mut plan);
             draw::upgrades(&mut rng.stream("plan/upgrades"), &mut plan);
             draw::team(&mut rng.stream("plan/team"), &mut plan);
+            draw::bulk(&mut rng.stream("plan/bulk"), &mut plan);
+            draw::recurrences(&mut rng.stream("plan/recurrences"), &mut plan);
+            draw::disk_sizes(&mut rng.stream("plan/disks"), &mut plan);
             plan.has_tuples |= rng.stream("plan/tuples").chance(120);
             plan.has_executor |= rng.stream("plan/executor").chance(150);
             plan.has_objects |= rng.stream("plan/objects").chance(120);

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::bugs::mutant;
+use crate::plan::limits;
 
 /// How the names of the mutants of `sim score` begin. Their switches count their decisions as marks do.
 pub const GENERATED: &str = "drawn-";
@@ -18,7 +19,9 @@ pub const MARKS: &[&str] = &[
     "a backup was read without a lock",
     "a batch of the log filled a block",
     "a batch was applied in parts, for the answers were long",
+    "a block could not be read",
     "a block of the log took the place of one that was no longer in use",
+    "a call broke just after its effect",
     "a call came again with its idempotency key",
     "a call came as JSON",
     "a call cycle was found",
@@ -70,6 +73,7 @@ pub const MARKS: &[&str] = &[
     "a job's old deployment was removed after its last run",
     "a joint configuration had to be left twice",
     "a known repository was gone",
+    "a large message held up the stream of Raft",
     "a leader began after a time without one",
     "a leader compacted by itself",
     "a leader found its state damaged",
@@ -309,7 +313,7 @@ thread_local! {
 
 /// Connects the product's marks and planted bugs to this crate.
 pub(crate) fn observe() {
-    mark::observe(Hooks { hit: note, is_bug_on: mutant::is_on });
+    mark::observe(Hooks { hit: note, is_bug_on: mutant::is_on, small_limit: limits::small });
 }
 
 /// Notes a mark, in the run on this thread.
@@ -326,6 +330,11 @@ pub fn note(name: &'static str) {
     if let Some(hit) = hit {
         hit(name);
     }
+}
+
+/// Notes something that the simulator has seen, however often it looks. It triggers no trap.
+pub(crate) fn note_once(name: &'static str) {
+    HITS.with_borrow_mut(|hits| hits.insert(name, 1));
 }
 
 /// A subset of the marks.

@@ -131,9 +131,14 @@ impl Run {
         repairs.end();
         let resumed = self.cluster.resume_workers(RECOVERY_MAX).await;
         resumed.map_err(|left| Verdict::Liveness(format!("workers do not take tasks again: {left}")))?;
-        for load in self.loads.each() {
-            load.healed(self).await?;
-        }
+        let exercises = async {
+            for load in self.loads.each() {
+                load.healed(self).await?;
+                self.check()?;
+            }
+            Ok(())
+        };
+        self.cluster.under_brief_faults(exercises).await?;
         self.finish_history().await?;
         let converged = || {
             let watched = self.cluster.watch.state();

@@ -20,7 +20,7 @@ use madsim::task::JoinHandle;
 use madsim::time::{Instant, TimeHandle};
 
 pub use self::report::{Recording, Report, Verdict};
-use crate::bugs::mutant;
+use crate::bugs::{known, mutant};
 use crate::cluster::disturbances::{Scope, is_fair};
 use crate::cluster::{CLIENT_TIMEOUT, Cluster, wait};
 use crate::host::timer::{sleep, sleep_until, timeout};
@@ -35,8 +35,8 @@ use crate::oracle::promise::Promises;
 use crate::oracle::recovery::RECOVERY_MAX;
 use crate::oracle::watch::Watch;
 use crate::oracle::{Evidence, Violation, Violations, actors, attempts, key_leases};
-use crate::plan::Plan;
 use crate::plan::fault::Class;
+use crate::plan::{Plan, limits};
 use crate::record::cost::Costs;
 use crate::record::history::{History, Record, Seen};
 use crate::record::mark::Hits;
@@ -121,6 +121,7 @@ fn run_nodes(seed: Seed, plan: Plan, mode: Mode) -> Result<Report, String> {
     let trace = Trace::new(mode.print, mode.record, mode.stop);
     world::run(seed, trace, move |world| async move {
         mutant::switch_on(mode.mutant);
+        limits::draw(&world.rng);
         if mode.measure {
             cost::measure();
         }
@@ -448,6 +449,7 @@ impl Run {
         violations.retain(|violation| {
             violation.oracle != crate::oracle::timers::NOT_EARLY || self.cluster.plan.timers_hold()
         });
+        violations.retain(|violation| !known::excuses(violation.oracle, &violation.what));
         if !violations.is_empty() {
             return Err(Verdict::Safety(violations));
         }

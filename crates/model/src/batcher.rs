@@ -118,7 +118,7 @@ where
             first = async { match next.take() { Some(first) => Some(first), None => queue.recv().await } }, if room => {
                 let Some(first) = first else { break };
                 let (mut size, mut batch) = (bytes(&first.item), vec![first]);
-                while batch.len() < BATCHER_ITEMS_MAX
+                while batch.len() < crate::limit!(BATCHER_ITEMS_MAX)
                     && let Ok(waiting) = queue.try_recv()
                 {
                     size += bytes(&waiting.item);

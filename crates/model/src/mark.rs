@@ -19,12 +19,23 @@ macro_rules! sometimes {
     };
 }
 
+/// The value of a limit on the size of a batch or a page. Some seeds make it very small, so that their loads reach it.
+/// Use it only where any positive value must give the same results.
+#[macro_export]
+macro_rules! limit {
+    ($limit:expr) => {
+        $crate::mark::limit(stringify!($limit), $limit)
+    };
+}
+
 /// The simulator's callbacks.
 pub struct Hooks {
     /// Counts a mark.
     pub hit: fn(&'static str),
     /// Whether a planted bug is switched on.
     pub is_bug_on: fn(&str) -> bool,
+    /// The value that the run has drawn for a limit, if it has.
+    pub small_limit: fn(&'static str) -> Option<u8>,
 }
 
 static HOOKS: OnceLock<Hooks> = OnceLock::new();
@@ -46,6 +57,12 @@ pub fn hit(name: &'static str) {
     if let Some(hooks) = HOOKS.get() {
         (hooks.hit)(name);
     }
+}
+
+/// See [`limit!`](crate::limit).
+#[inline]
+pub fn limit<T: From<u8>>(name: &'static str, usual: T) -> T {
+    HOOKS.get().and_then(|hooks| (hooks.small_limit)(name)).map_or(usual, T::from)
 }
 
 /// Whether a planted bug is switched on. Only the simulator's copy of the sources calls it.

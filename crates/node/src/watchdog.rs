@@ -94,7 +94,7 @@ impl Watchdog {
                 }
             }
             let news = seen.values().filter(|attempt| reported.get(&attempt.token) != Some(*attempt));
-            let attempts: Vec<_> = news.take(HEALTH_CHANGES_MAX).cloned().collect();
+            let attempts: Vec<_> = news.take(limit!(HEALTH_CHANGES_MAX)).cloned().collect();
             if !attempts.is_empty() || clock.now() >= next_report {
                 next_report = clock.now() + WORKER_RENEWAL;
                 let report = ReportAway { worker: self.worker, life: self.life, attempts: attempts.clone() };

@@ -21,7 +21,7 @@
 //!
 //! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
 
-#[macro_use(sometimes)]
+#[macro_use(limit, sometimes)]
 extern crate cairn_model;
 
 mod apply_lag;

@@ -828,7 +828,7 @@ impl Manager {
             while let Some(Proposal { command, reply, held, .. }) =
                 proposals.next_if(|Proposal { command, first, .. }| {
                     let fits = bytes + command.len() <= limits::BATCH_BYTES_MAX;
-                    commands.is_empty() || !first && fits && commands.len() < limits::BATCH_COMMANDS_MAX
+                    commands.is_empty() || !first && fits && commands.len() < limit!(limits::BATCH_COMMANDS_MAX)
                 })
             {
                 bytes += command.len();

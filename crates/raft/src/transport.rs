@@ -318,7 +318,7 @@ async fn feed(
         let Some(first) = queue.recv().await else { return Feed::QueueClosed };
         let mut bytes = size(&first);
         messages.push(codec::message_to_wire(&first));
-        while messages.len() < FRAME_MESSAGES_MAX && bytes < APPEND_BYTES_MAX as usize {
+        while messages.len() < limit!(FRAME_MESSAGES_MAX) && bytes < APPEND_BYTES_MAX as usize {
             let Ok(message) = queue.try_recv() else { break };
             bytes += size(&message);
             messages.push(codec::message_to_wire(&message));

@@ -10,7 +10,7 @@
 //! The other modules have the types that these take and return. This crate contains no node. The crate `cairn` exports
 //! the same types under the same paths, and adds embedded nodes and the test kits.
 
-#[macro_use(sometimes)]
+#[macro_use(limit, sometimes)]
 extern crate cairn_model;
 
 pub mod actor;

@@ -54,6 +54,8 @@ struct File {
     fresh: [BTreeSet<usize>; 3],
     /// The previous contents of durable pages.
     before: BTreeMap<usize, Page>,
+    /// The pages that cannot be read until they are written.
+    unreadable: BTreeSet<usize>,
 }
 
 impl File {
@@ -88,8 +90,23 @@ impl File {
     }
 
     fn touch(&mut self, offset: u64, len: usize) {
-        self.fresh[0].extend(offset as usize / PAGE..(offset as usize + len).div_ceil(PAGE));
+        let pages = pages(offset, len);
+        self.unreadable.retain(|page| !pages.contains(page));
+        self.fresh[0].extend(pages);
     }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        if self.unreadable.range(pages(offset, out.len())).next().is_some() {
+            sometimes!("a block could not be read");
+            return Err(io::Error::other(UNREADABLE));
+        }
+        self.live.read(offset, out)
+    }
+}
+
+/// The pages that hold these bytes.
+fn pages(offset: u64, len: usize) -> std::ops::Range<usize> {
+    offset as usize / PAGE..(offset as usize + len).div_ceil(PAGE)
 }
 
 #[derive(Default)]
@@ -113,6 +130,8 @@ struct State {
     rotten_before: u64,
     /// The log is corrupted. A node reads parts of its log only on demand, so it may notice late.
     rotten_log: bool,
+    /// Damaged pages fail to read, instead of having wrong contents.
+    has_checksums: bool,
     /// Its capacity was limited at some time.
     limited: bool,
     /// Overrides the size of the state's cache.
@@ -182,6 +201,9 @@ pub enum DiskOp {
 
 /// The message of an injected I/O error.
 pub const DISK_ERROR: &str = "simulated disk error";
+
+/// The message of a read that meets a damaged page on a disk [with checksums](SimDisk::add_checksums).
+pub const UNREADABLE: &str = "simulated unreadable block";
 
 /// A disk's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -126,7 +126,7 @@ impl StorageBackend for Handle {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.operate(DiskOp::Read, |state| state.file(self.number).live.read(offset, out))
+        self.operate(DiskOp::Read, |state| state.file(self.number).read(offset, out))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -134,6 +134,7 @@ impl StorageBackend for Handle {
             state.admit_growth(state.files[&self.number].live.len(), len)?;
             let file = state.file(self.number);
             file.live.set_len(len);
+            file.unreadable.retain(|page| *page < file.live.pages());
             file.unsynced.push(Change::SetLen(len));
             Ok(())
         })

@@ -34,12 +34,17 @@ impl SimDisk {
         self.state.lock().unwrap().cache_bytes = Some(bytes);
     }
 
+    /// Makes the pages that are damaged from now on unreadable, as Btrfs and ZFS do.
+    pub fn add_checksums(&self) {
+        self.state.lock().unwrap().has_checksums = true;
+    }
+
     fn rot_pages(&self, now: Now, which: Files, permille: u64, rng: &mut RngStream) {
         let mut state = self.state.lock().unwrap();
-        let State { files, directory, counts, rotten_log, .. } = &mut *state;
+        let State { files, directory, counts, rotten_log, has_checksums, .. } = &mut *state;
         for (name, number) in directory.live().iter().filter(|(name, _)| which.has(name)) {
             let file = files.get_mut(number).expect("a file with a name is there");
-            let File { live, durable, fresh, before, .. } = file;
+            let File { live, durable, fresh, before, unreadable, .. } = file;
             let is_old = |number: &usize| fresh.iter().all(|pages| !pages.contains(number));
             let old: Vec<usize> = (0..durable.pages()).filter(is_old).collect();
             for number in &old {
@@ -52,6 +57,9 @@ impl SimDisk {
                 let now = now(rng, [there.clone(), before, other]);
                 counts.rotten += u64::from(now != there);
                 *rotten_log |= now != there && name == LOG_FILE;
+                if *has_checksums && now != there {
+                    unreadable.insert(*number);
+                }
                 if *number < live.pages() {
                     live.page_mut(*number).clone_from(&now);
                 }

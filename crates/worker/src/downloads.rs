@@ -55,7 +55,7 @@ impl Downloads {
     ) -> BTreeMap<Token, String> {
         self.0.retain(|hash, _| lacking.values().flatten().any(|file| file.hash == *hash));
         for file in lacking.values().flatten() {
-            if self.0.len() < DOWNLOADS_MAX && !self.0.contains_key(&file.hash) {
+            if self.0.len() < limit!(DOWNLOADS_MAX) && !self.0.contains_key(&file.hash) {
                 self.0.insert(file.hash.clone(), start(io.clone(), desired.clone(), store.clone(), file.clone()));
             }
         }

@@ -346,7 +346,7 @@ impl Executor {
         if holds {
             self.launcher.note_reader(token, Some(offset))?;
         }
-        match self.launcher.read_log(token, offset, OUTPUT_PIECE_BYTES) {
+        match self.launcher.read_log(token, offset, limit!(OUTPUT_PIECE_BYTES)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
             Ok(piece) if piece.records.is_empty() => Ok(Some((Vec::new(), piece))),

@@ -47,6 +47,6 @@ impl Causes {
             }
             Some(HealthChange { task: task.id, token: found.token.0, healthy, trouble })
         });
-        changed.take(HEALTH_CHANGES_MAX).collect()
+        changed.take(limit!(HEALTH_CHANGES_MAX)).collect()
     }
 }

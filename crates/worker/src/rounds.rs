@@ -169,7 +169,7 @@ impl Shared {
             templates,
             backups,
             is_preparing: !progress.is_empty(),
-            progress: tasks.iter().filter_map(news).take(HEALTH_CHANGES_MAX).collect(),
+            progress: tasks.iter().filter_map(news).take(limit!(HEALTH_CHANGES_MAX)).collect(),
         })
     }
 
@@ -183,7 +183,7 @@ impl Shared {
             let is_news = *status != task.instance.as_ref()?.templates.clone().unwrap_or_default();
             is_news.then(|| TemplateChange { task: task.id, token: found.token.0, status: Some(status.clone()) })
         });
-        let templates: Vec<_> = outdated.take(HEALTH_CHANGES_MAX).collect();
+        let templates: Vec<_> = outdated.take(limit!(HEALTH_CHANGES_MAX)).collect();
         if changes.is_empty() && templates.is_empty() && progress.is_empty() {
             return false;
         }

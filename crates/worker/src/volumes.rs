@@ -173,7 +173,7 @@ impl Keeper {
         {
             // The end of an attempt changes the space that its volume takes.
             let stamp = (stamp, instances().any(|(_, instance)| instance.volume == name));
-            if self.reported.get(&name) != Some(&stamp) && report.volumes.len() < VOLUME_REPORTS_MAX {
+            if self.reported.get(&name) != Some(&stamp) && report.volumes.len() < limit!(VOLUME_REPORTS_MAX) {
                 if let Some(manifest) = self.manifest(&name).await {
                     report.volumes.push(VolumeReport {
                         name: name.clone(),
@@ -188,7 +188,7 @@ impl Keeper {
             let Some(token) = task::current(task).map(|attempt| attempt.token) else { continue };
             let status = self.launcher.ask(move |launcher| Ok(launcher.vm_status(Token(token)))).await?;
             let status = status.map(|it| VmStatus { unreached: cut(&self.shared.networks.unreached(task)), ..it });
-            if status.is_some() && status != instance.vm && report.vms.len() < VOLUME_REPORTS_MAX {
+            if status.is_some() && status != instance.vm && report.vms.len() < limit!(VOLUME_REPORTS_MAX) {
                 report.vms.push(VmReport { task: task.id, token, status });
             }
         }

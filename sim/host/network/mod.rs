@@ -3,7 +3,8 @@
 //! A call carries the same HTTP frames as on a socket. The request body is pumped by a task of the caller's host,
 //! the handler and the response body by tasks of the target's, so that killing or pausing a host stops exactly its
 //! own part. Ordinary streams behave like TCP: in order, stalled while a link is cut, reset if the cut lasts. The
-//! stream of Raft messages is treated harder than TCP would: single messages are lost, repeated and reordered.
+//! stream of Raft messages is mostly treated harder than TCP would: single messages are lost, repeated and reordered. On
+//! a link of limited bandwidth that neither loses nor repeats, it is an ordinary stream.
 //! A stream cut short reads as an error here; that it may also read as a clean end is covered by dropping its tail.
 
 mod certificates;
@@ -55,6 +56,7 @@ pub struct Weather {
     /// Raft messages per 100,000 that arrive truncated or with a flipped bit.
     pub corrupt_per_100k: u64,
     /// Frames of any kind per 100,000 that reset their connection, which loses the earlier frames still in flight.
+    /// Unless it is 0, the calls of some methods also break often, just after they have taken effect.
     pub reset_per_100k: u64,
     /// A link's bandwidth in each direction, in bytes per millisecond; 0 is unlimited.
     pub bytes_per_ms: u64,
@@ -88,6 +90,12 @@ pub const QUEUED_MAX: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The path whose messages may be lost, repeated and reordered one by one.
 const RAFT_STREAM: &str = "/cairn.v1.Peer/Raft";
+
+/// One in this many methods is fragile in a seed.
+const FRAGILE_METHODS: u64 = 3;
+/// How many of 1,000 calls of a fragile method lose their reply, and how many frames of its replies end the stream.
+const FRAGILE_CALLS_PERMILLE: u64 = 150;
+const FRAGILE_FRAMES_PERMILLE: u64 = 5;
 
 /// The paths of commands.
 const COMMANDS: [&str; 2] = ["/cairn.v1.Store/Execute", "/cairn.v1.Store/PassOn"];
@@ -474,6 +482,18 @@ impl SimNetwork {
         let reset = per_100k > 0 && from != to && self.draw(from, to, 100_000) < per_100k;
         self.state.lock().unwrap().counts.resets += u64::from(reset);
         reset
+    }
+
+    /// Whether the calls of a method break often on this link. Resets alone would seldom hit a rare method.
+    fn is_fragile(&self, from: HostId, to: HostId, path: &str) -> bool {
+        let resets = from != to && self.state.lock().unwrap().weather(from, to).reset_per_100k > 0;
+        resets && path != RAFT_STREAM && self.rng.draw(path, 0, 0).is_multiple_of(FRAGILE_METHODS)
+    }
+
+    /// Whether Raft's messages travel as an ordered stream of bytes on this link.
+    fn is_ordered(&self, from: HostId, to: HostId) -> bool {
+        let weather = self.state.lock().unwrap().weather(from, to);
+        weather.bytes_per_ms > 0 && weather.lose_permille == 0 && weather.repeat_permille == 0
     }
 
     /// Takes the messages whose replay is due.

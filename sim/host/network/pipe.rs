@@ -15,14 +15,18 @@ use madsim::time::{Instant, TimeHandle};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::{HostId, QUEUED_MAX, RAFT_STREAM, REMEMBERED_MAX, REPLAY_MAX, SimNetwork};
-use crate::host::timer::{sleep, wake_at};
+use super::{
+    FRAGILE_FRAMES_PERMILLE, HostId, QUEUED_MAX, RAFT_STREAM, REMEMBERED_MAX, REPLAY_MAX, SimNetwork, Weather,
+};
+use crate::host::timer::{sleep, sleep_until, wake_at};
 use crate::record::trace::Note;
 
 /// The maximum number of frames in flight in one direction of a call. Beyond it, the sender waits.
 const PIPE_FRAMES_MAX: usize = 256;
 /// The frames of a worker's stream that are taken while none can be sent, as by HTTP/2's window.
 const WINDOW_FRAMES: usize = 64;
+/// The streams of a link of limited bandwidth take turns in pieces of this size, as with HTTP/2.
+const PIECE_BYTES: usize = 16 * 1024;
 /// How long after the end of a connection its last frames may arrive.
 const LINGER: Duration = Duration::from_millis(500);
 /// The path of snapshot transfers.
@@ -38,6 +42,8 @@ pub(super) struct Sender {
     line: Arc<Line>,
     /// When the last parcel arrives: a stream keeps its order.
     last: Instant,
+    /// The method, if this carries a reply that breaks often.
+    pub(super) fragile_path: Option<String>,
 }
 
 /// The state that both ends share. The receiver is woken when a parcel arrives, not when it is sent.
@@ -104,7 +110,7 @@ pub(super) struct Pipe {
 pub(super) fn pipe(network: &Arc<SimNetwork>, from: HostId, to: HostId) -> (Sender, Pipe) {
     let line = Arc::<Line>::default();
     let last = network.time.now_instant();
-    let sender = Sender { network: network.clone(), from, to, line: line.clone(), last };
+    let sender = Sender { network: network.clone(), from, to, line: line.clone(), last, fragile_path: None };
     (sender, Pipe { line, time: network.time.clone(), ended: false, keep: None })
 }
 
@@ -133,6 +139,8 @@ pub(super) enum Carriage {
     Bodies,
     /// In messages, each of which may be lost, duplicated, reordered or corrupted.
     Loose,
+    /// Raft's messages, in order.
+    OrderedRaft,
 }
 
 impl Carriage {
@@ -162,6 +170,7 @@ pub(super) async fn pump(mut sender: Sender, mut body: Body, carriage: Carriage)
                 while let Some(message) = splitter.next() {
                     let sent = match carriage {
                         Carriage::Loose => sender.send_message(message).await,
+                        Carriage::OrderedRaft => sender.send_in_order(message).await,
                         Carriage::Bodies => {
                             let (from, to) = (sender.from, sender.to);
                             let message = sender.network.maybe_corrupt(from, to, message);
@@ -236,7 +245,21 @@ impl Sender {
     }
 
     /// Sends in order; false if the connection is gone.
-    async fn send(&mut self, freight: Freight, held_up: Duration) -> bool {
+    async fn send(&mut self, mut freight: Freight, held_up: Duration) -> bool {
+        while let Freight::Frame(frame) = &mut freight
+            && let Some(data) = frame.data_mut().filter(|data| data.len() > PIECE_BYTES)
+            && self.network.state.lock().unwrap().weather(self.from, self.to).bytes_per_ms > 0
+        {
+            if !self.send_piece(Freight::Frame(Frame::data(data.split_to(PIECE_BYTES))), Duration::ZERO).await {
+                return false;
+            }
+            let has_left = self.network.state.lock().unwrap().busy.get(&(self.from, self.to)).copied();
+            sleep_until(has_left.unwrap_or(self.last)).await;
+        }
+        self.send_piece(freight, held_up).await
+    }
+
+    async fn send_piece(&mut self, freight: Freight, held_up: Duration) -> bool {
         let (network, from, to) = (self.network.clone(), self.from, self.to);
         if !network.wait_mended(from, to).await || self.reset() {
             return false;
@@ -257,7 +280,9 @@ impl Sender {
 
     /// Draws whether the connection is reset here. A reset drops everything in flight.
     fn reset(&self) -> bool {
-        let reset = self.network.reset(self.from, self.to);
+        let Self { network, from, to, fragile_path, .. } = self;
+        let is_fragile = fragile_path.as_ref().is_some_and(|path| network.is_fragile(*from, *to, path));
+        let reset = network.reset(*from, *to) || is_fragile && network.draw(*from, *to, 1000) < FRAGILE_FRAMES_PERMILLE;
         if reset {
             self.cut_off(Duration::ZERO);
         }
@@ -273,19 +298,39 @@ impl Sender {
         traffic.receiver.take().into_iter().for_each(Waker::wake);
     }
 
+    /// Records a Raft message that leaves its host. Returns the link's weather, and whether the receiver is deaf.
+    fn note_message(&self, message: &Bytes) -> (Weather, bool) {
+        let (network, from, to) = (&self.network, self.from, self.to);
+        network.wiretap(from, to, &message[5..]);
+        network.trace.event(format_args!("send {from}>{to} {:016x}", xxhash_rust::xxh3::xxh3_64(message)));
+        let mut state = network.state.lock().unwrap();
+        state.counts.messages += 1;
+        if let Some(sent) = state.remembered.get_mut(&to).filter(|sent| sent.len() < REMEMBERED_MAX) {
+            sent.push((from, message.clone()));
+        }
+        (state.weather(from, to), state.deaf.contains(&to))
+    }
+
+    /// Sends one Raft message behind all earlier ones; false if the connection is gone.
+    async fn send_in_order(&mut self, message: Bytes) -> bool {
+        let (_, deaf) = self.note_message(&message);
+        if deaf {
+            return true;
+        }
+        sometimes!(message.len() > PIECE_BYTES, "a large message held up the stream of Raft");
+        let (network, from, to) = (self.network.clone(), self.from, self.to);
+        let is_sent = self.send(Freight::Frame(Frame::data(message.clone())), Duration::ZERO).await;
+        network.trace.note(|| {
+            let arrives = network.time.elapsed() + self.last.saturating_duration_since(network.time.now_instant());
+            Note::Frame { from, to, frame: message.slice(5..), arrives: Vec::from_iter(is_sent.then_some(arrives)) }
+        });
+        is_sent
+    }
+
     /// Sends one Raft message, drawing its faults independently; false if the connection is gone.
     async fn send_message(&mut self, message: Bytes) -> bool {
         let (network, from, to) = (self.network.clone(), self.from, self.to);
-        network.wiretap(from, to, &message[5..]);
-        network.trace.event(format_args!("send {from}>{to} {:016x}", xxhash_rust::xxh3::xxh3_64(&message)));
-        let (weather, deaf) = {
-            let mut state = network.state.lock().unwrap();
-            state.counts.messages += 1;
-            if let Some(sent) = state.remembered.get_mut(&to).filter(|sent| sent.len() < REMEMBERED_MAX) {
-                sent.push((from, message.clone()));
-            }
-            (state.weather(from, to), state.deaf.contains(&to))
-        };
+        let (weather, deaf) = self.note_message(&message);
         if self.reset() {
             return false;
         }

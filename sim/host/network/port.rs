@@ -15,7 +15,10 @@ use tonic::service::Routes;
 use tower::{Service, service_fn};
 
 use super::pipe::{Carriage, pipe, pump};
-use super::{CONNECT_TIMEOUT, Endpoint, HostId, MOVE, SILENCE_MAX, SimNetwork, State, Words, pipe};
+use super::{
+    CONNECT_TIMEOUT, Endpoint, FRAGILE_CALLS_PERMILLE, HostId, MOVE, RAFT_STREAM, SILENCE_MAX, SimNetwork, State,
+    Words, pipe,
+};
 use crate::host::spawn::Guarded;
 use crate::host::timer;
 
@@ -112,7 +115,10 @@ async fn call(
     let (parts, body) = request.into_parts();
     let path = parts.uri.path().to_owned();
     network.trace.event(format_args!("call {from}>{to} {path}"));
-    let carriage = Carriage::of(&path);
+    let carriage = match Carriage::of(&path) {
+        Carriage::Loose if network.is_ordered(from, to) => Carriage::OrderedRaft,
+        carriage => carriage,
+    };
     let (sender, pipe) = pipe(&network, from, to);
     let pump = source.spawn(Guarded::new(pump(sender, body, carriage))).abort_handle();
     let stop_pump = TaskHandle::new(move || pump.abort());
@@ -155,15 +161,21 @@ async fn call(
         if network.is_unanswered(from, &path) {
             return;
         }
+        let is_fragile = network.is_fragile(to, from, &path);
+        if is_fragile && network.draw(to, from, 1000) < FRAGILE_CALLS_PERMILLE {
+            sometimes!("a call broke just after its effect");
+            return;
+        }
         let (parts, body) = response.into_parts();
-        let (sender, pipe) = pipe::pipe(&network, to, from);
+        let (mut sender, pipe) = pipe::pipe(&network, to, from);
+        sender.fragile_path = is_fragile.then(|| path.clone());
         network.trace.event(format_args!("answer {to}>{from} {path}"));
         if !network.wait_mended(to, from).await {
             return;
         }
         let at = network.time.now_instant() + network.delay(to, from) + network.stall(to, from, &path);
         if answer.send((at, parts, pipe)).is_ok() {
-            pipe::pump(sender, body, if carriage == Carriage::Loose { Carriage::Frames } else { carriage }).await;
+            pipe::pump(sender, body, if path == RAFT_STREAM { Carriage::Frames } else { carriage }).await;
         }
     }));
     let Ok((at, parts, mut pipe)) = (&mut answered).await else {

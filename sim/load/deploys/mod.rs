@@ -4,7 +4,7 @@
 mod shop;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -28,6 +28,9 @@ const DEFECTS: [Defect; 5] =
     [Defect::Unready, Defect::FactoryFails, Defect::FactoryHangs, Defect::HookPanics, Defect::SingletonFails];
 /// A run without faults lasts for at least this many replacements.
 const STEPS_MIN: usize = 6;
+const HEALED_DEPLOYS: Duration = Duration::from_secs(20);
+/// The time for the actors to handle what was accepted.
+const WORKED_OFF: Duration = Duration::from_secs(8);
 const SHELVES: usize = 48;
 /// Three times the pause before actors move, which docs/reference/actors.md gives as 20 s.
 const SPREAD_MAX: Duration = Duration::from_secs(60);
@@ -40,6 +43,7 @@ pub struct Deploys {
     /// The customers' node, and those of the application.
     nodes: Mutex<Vec<Node>>,
     is_over: AtomicBool,
+    itself: OnceLock<Weak<Self>>,
 }
 
 #[derive(Clone)]
@@ -136,17 +140,68 @@ impl Deploys {
         }
     }
 
+    /// Waits until the singleton, the group and the virtual actors answer.
+    async fn call_all(&self) -> Result<(), String> {
+        let patience = Patience::begin(RECOVERY_MAX * 2);
+        let nodes = self.nodes.lock().unwrap().clone();
+        if nodes.len() < 2 {
+            return Ok(());
+        }
+        let shelves = (0..SHELVES).map(|at| format!("{SHELF}/{at}"));
+        for to in [LEADER, POOL, "cart/0"].map(String::from).into_iter().chain(shelves) {
+            let ask = || {
+                let (sender, system) = (Sender::new(&self.ledger), nodes[0].system.clone());
+                let hop = Hop { to: to.clone(), asks: true };
+                nodes[0].handle.spawn(async move { sender.send(&system, &[hop]).await })
+            };
+            while !ask().await.expect("the node is up") {
+                patience.pause(&format!("{to} does not answer")).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deploys for a while on the healed cluster.
+    async fn deploy_again(&self, run: &Run) {
+        let load: Arc<Self> = self.itself.get().and_then(Weak::upgrade).expect("the load has started");
+        let (cluster, rng, time) = (run.cluster.clone(), run.rng("healed deploys of actors"), run.time.clone());
+        let until = time.elapsed() + HEALED_DEPLOYS;
+        self.is_over.store(false, Ordering::Relaxed);
+        let deploys = async move {
+            load.deploy(&cluster, rng, Duration::from_secs(2), Arc::new(move || time.elapsed() < until)).await;
+        };
+        drop(run.caller().1.spawn(deploys).await);
+        self.is_over.store(true, Ordering::Relaxed);
+    }
+
     async fn operate(self: &Arc<Self>, cluster: &Cluster, mut rng: RngStream, goes_on: GoesOn) -> Option<()> {
         let (count, idle) = (rng.range(1, 4) as usize, Duration::from_secs(*rng.pick(&[2, 300])));
-        let boot = async |defect| self.boot(cluster, Some((defect, idle)), &goes_on).await;
         let customers = self.boot(cluster, None, &goes_on).await?;
         let add = |node| self.nodes.lock().unwrap().push(node);
-        add(customers.clone());
+        add(customers);
         for _ in 0..count {
-            add(boot(Defect::None).await?);
+            add(self.boot(cluster, Some((Defect::None, idle)), &goes_on).await?);
         }
+        self.deploy(cluster, rng, idle, goes_on).await
+    }
+
+    /// Replaces nodes with good and bad versions, while customers call.
+    async fn deploy(
+        self: &Arc<Self>,
+        cluster: &Cluster,
+        mut rng: RngStream,
+        idle: Duration,
+        goes_on: GoesOn,
+    ) -> Option<()> {
+        let always: GoesOn = Arc::new(|| true);
+        let keeps_trying = if cluster.healed_at.get().is_some() { &always } else { &goes_on };
+        let boot = async |defect| self.boot(cluster, Some((defect, idle)), keeps_trying).await;
+        let add = |node| self.nodes.lock().unwrap().push(node);
+        let customers = self.nodes.lock().unwrap()[0].clone();
+        let count = self.nodes.lock().unwrap().len() - 1;
         for name in ["customer 1", "customer 2"] {
-            customers.handle.spawn(self.clone().shop(customers.system.clone(), cluster.world.rng.stream(name)));
+            let rng = cluster.world.rng.stream(&format!("{name} {}", rng.bits()));
+            customers.handle.spawn(self.clone().shop(customers.system.clone(), rng));
         }
         let mut steps = 0;
         while goes_on() || steps < STEPS_MIN && cluster.plan.is_undisturbed() {
@@ -208,6 +263,7 @@ impl Deploys {
 impl Load for Deploys {
     fn start(self: Arc<Self>, run: &Run) {
         if run.cluster.plan.has_deploys() {
+            self.itself.get_or_init(|| Arc::downgrade(&self));
             let (cluster, rng) = (run.cluster.clone(), run.rng("deploys of actors"));
             run.background.start(&run.caller().1, |goes_on| async move {
                 self.operate(&cluster, rng, goes_on).await;
@@ -225,21 +281,19 @@ impl Load for Deploys {
         while !self.is_over.load(Ordering::Relaxed) {
             patience.pause("a deploy does not end").await.map_err(Verdict::Liveness)?;
         }
-        let mut nodes = std::mem::take(&mut *self.nodes.lock().unwrap());
-        let shelves = (0..SHELVES).map(|at| format!("{SHELF}/{at}"));
-        for to in [LEADER, POOL, "cart/0"].map(String::from).into_iter().chain(shelves).filter(|_| nodes.len() > 1) {
-            let ask = || {
-                let (sender, system) = (Sender::new(&self.ledger), nodes[0].system.clone());
-                let hop = Hop { to: to.clone(), asks: true };
-                nodes[0].handle.spawn(async move { sender.send(&system, &[hop]).await })
-            };
-            while !ask().await.expect("the node is up") {
-                patience.pause(&format!("{to} does not answer")).await.map_err(Verdict::Liveness)?;
-            }
-        }
+        self.call_all().await.map_err(Verdict::Liveness)?;
         // A move for balance would cause new messages, and comes later than this.
-        sleep(Duration::from_secs(8)).await;
+        sleep(WORKED_OFF).await;
+        if !run.cluster.plan.is_undisturbed() {
+            self.ledger.excuse_losses();
+        }
+        if !run.cluster.plan.is_undisturbed() && self.nodes.lock().unwrap().len() > 1 {
+            self.deploy_again(run).await;
+            self.call_all().await.map_err(Verdict::Liveness)?;
+            sleep(WORKED_OFF).await;
+        }
         self.ledger.demand_all();
+        let mut nodes = std::mem::take(&mut *self.nodes.lock().unwrap());
         if nodes.len() > 1 {
             nodes
                 .push(self.add_and_await_spread(&run.cluster, SHELVES / nodes.len()).await.map_err(Verdict::Liveness)?);

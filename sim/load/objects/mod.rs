@@ -32,6 +32,7 @@ use crate::oracle::jobs::Patience;
 use crate::oracle::objects::Ledger;
 use crate::oracle::recovery::RECOVERY_MAX;
 use crate::oracle::timers::NOT_EARLY;
+use crate::oracle::workflows;
 use crate::run::{GoesOn, Run, Verdict};
 
 /// The deployment's role.
@@ -170,9 +171,8 @@ async fn drain(client: &Client, ledger: &Ledger) -> Result<(), String> {
     loop {
         let mut live = Vec::new();
         for state in [RunState::Running, RunState::Stuck] {
-            let runs =
-                client.list_runs(ListRuns { state: state.into(), ..ListRuns::default() }).await.map_err(failed)?;
-            live.extend(runs.runs.into_iter().filter(|run| run.invocation.is_some()));
+            let runs = workflows::list(client, ListRuns { state: state.into(), ..ListRuns::default() }).await;
+            live.extend(runs.map_err(failed)?.into_iter().filter(|run| run.invocation.is_some()));
         }
         for run in live.iter().filter(|run| !run.cancelled && ledger.is_blocking_root(&run.id)) {
             cancel(client, &run.workflow, &run.id).await.map_err(failed)?;

@@ -19,7 +19,7 @@ use cairn_state::task;
 use super::Load;
 use super::services::specs::MANY;
 use super::tasks::{Heard, MARK, Submission, Submissions};
-use crate::cluster::CLIENT_TIMEOUT;
+use crate::cluster::{CLIENT_TIMEOUT, EXERCISE_TIMEOUT};
 use crate::oracle::jobs::Patience;
 use crate::oracle::placement::{GPU, GPUS, HIGHEST, ZONE, ZONES};
 use crate::oracle::recovery::TASKS_MAX;
@@ -72,7 +72,7 @@ impl Load for Placement {
         if !run.cluster.plan.has_placement {
             return Ok(());
         }
-        let ((client, node), watch) = (run.client(CLIENT_TIMEOUT), run.cluster.watch.clone());
+        let ((client, node), watch) = (run.client(EXERCISE_TIMEOUT), run.cluster.watch.clone());
         let (mut submitter, rng) = (Submitter::new(run, client, EXERCISER), run.rng("exercises of placement"));
         let checked = async move {
             end_all(&submitter.client).await?;

@@ -13,7 +13,7 @@ use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1::Secret;
 use cairn_model::proto::v1::control_job::Verb;
 use cairn_model::proto::v1::{Departure, GetJobReply, JobSpec, RevertJob, Task, TaskPhase, WorkerStatus, departure};
-use cairn_model::rules::publish::is_fit;
+use cairn_model::rules::publish::{is_fit, is_withheld};
 use cairn_sdk::client::{Client, ClientError};
 use cairn_state::task;
 use madsim::time::TimeHandle;
@@ -22,6 +22,7 @@ use super::specs::{
     CRASHES, CRASHES_LATE, DB, GOOD, MANY, MISSING, NAMES, ONE, PROXY, SICK, SLOW, add_migration, parts, version,
 };
 use crate::cluster::Cluster;
+use crate::cluster::brief::AFTERMATH;
 use crate::host::shim::SLOW_START;
 use crate::host::timer::{sleep, sleep_until};
 use crate::host::world::{CLEAN_CUT, Down};
@@ -132,6 +133,9 @@ impl Exercises {
                 Exercise::NodeRestart | Exercise::Shutdown | Exercise::PowerLoss => {
                     let Some(place) = self.spare_worker().await? else { continue };
                     sleep_until(outage_over).await;
+                    let cluster = self.cluster.clone();
+                    let _alone = cluster.one_fault.lock().await;
+                    sleep(AFTERMATH).await;
                     self.stop_worker(place, exercise).await?;
                 }
             }
@@ -170,9 +174,23 @@ impl Exercises {
         self.client.list(format!("/services/{name}/")).await.map_err(failed)
     }
 
-    /// The answers of a service's published addresses.
+    /// The answers of a service's published addresses, once a brief fault has stopped withholding any.
     pub(super) async fn answers(&self, name: &str) -> Result<Vec<Answer>, String> {
-        Ok(self.published(name).await?.iter().filter_map(|row| call(row, self.ledger())).collect())
+        let until = TimeHandle::current().now_instant() + AFTERMATH;
+        loop {
+            let before = self.job(name).await?;
+            let answers = self.published(name).await?.iter().filter_map(|row| call(row, self.ledger())).collect();
+            let is_back = |task: &Task| {
+                let host = |id| self.cluster.members.iter().find(|it| it.id() == Some(NodeId(id))).map(|it| &it.host);
+                task::current(task).and_then(|it| host(it.worker)).is_some_and(|host| host.off_for() < Some(AFTERMATH))
+            };
+            let has_flickered = before.instances.iter().any(|task| is_withheld(task) && is_back(task))
+                || self.job(name).await?.job != before.job;
+            if !has_flickered || !self.cluster.may_flicker() || TimeHandle::current().now_instant() >= until {
+                return Ok(answers);
+            }
+            sleep(CACHED / 4).await;
+        }
     }
 
     pub(super) async fn job(&self, name: &str) -> Result<GetJobReply, String> {
@@ -264,9 +282,16 @@ impl Exercises {
     }
 
     async fn check_quiet(&self) -> Result<(), String> {
-        let before = [self.job(MANY).await?.job, self.job(ONE).await?.job];
+        let look = async |name| {
+            let GetJobReply { job, instances, .. } = self.job(name).await?;
+            // A brief fault withholds addresses, and each such change is counted.
+            let job = if self.cluster.plan.is_undisturbed() { job } else { None };
+            let live = instances.iter().filter(|task| is_fit(task)).filter_map(task::current);
+            Ok::<_, String>((job, Vec::from_iter(live.map(|attempt| attempt.token))))
+        };
+        let before = [look(MANY).await?, look(ONE).await?];
         sleep(QUIET).await;
-        let after = [self.job(MANY).await?.job, self.job(ONE).await?.job];
+        let after = [look(MANY).await?, look(ONE).await?];
         self.expect(before == after, "nothing is decided when all is quiet", || format!("{before:?} became {after:?}"));
         self.check_templates().await
     }
@@ -277,21 +302,31 @@ impl Exercises {
         let attempts = self.ledger().served().attempts();
         for attempt in attempts.into_iter().filter(|(_, token)| published.contains(token)) {
             let id = self.rng.bits();
-            super::exec(&self.client, attempt, id, self.ledger()).await.map_err(failed)?;
+            match super::exec(&self.client, attempt, id, self.ledger()).await {
+                // A command ends with its connection, and must not run again.
+                Err(ClientError::Unknown(_) | ClientError::Unavailable(_)) if self.cluster.may_flicker() => {}
+                result => result.map_err(failed)?,
+            }
         }
         Ok(())
     }
 
     async fn check_templates(&self) -> Result<(), String> {
-        let rows = self.published(MANY).await?;
-        let wanted: String =
-            rows.iter().filter_map(address).map(|(host, port)| format!("machine-{host}:{port} ")).collect();
-        for answer in self.answers(PROXY).await? {
-            self.expect(answer.file == wanted, "a program has read its template", || {
-                format!("{answer:?}, not {wanted:?}")
-            });
+        let until = TimeHandle::current().now_instant() + AFTERMATH;
+        loop {
+            let rows = self.published(MANY).await?;
+            let wanted: String =
+                rows.iter().filter_map(address).map(|(host, port)| format!("machine-{host}:{port} ")).collect();
+            let stale = self.answers(PROXY).await?.into_iter().find(|answer| answer.file != wanted);
+            // A brief fault withholds addresses, and the templates follow that.
+            if stale.is_none() || !self.cluster.may_flicker() || TimeHandle::current().now_instant() >= until {
+                self.expect(stale.is_none(), "a program has read its template", || {
+                    format!("{stale:?}, not {wanted:?}")
+                });
+                return Ok(());
+            }
+            sleep(CACHED / 4).await;
         }
-        Ok(())
     }
 
     /// Calls [`MANY`] until `is_over` holds for its job and its answers. With `is_seamless`, no request may fail.
@@ -305,7 +340,8 @@ impl Exercises {
             let (reply, rows) = (self.job(MANY).await?, self.published(MANY).await?);
             sleep(CACHED).await;
             let answers: Vec<Answer> = rows.iter().filter_map(|row| call(row, self.ledger())).collect();
-            let is_whole = answers.len() == rows.len() && rows.len() >= 2;
+            // The address of an instance on a suspect is withheld.
+            let is_whole = answers.len() == rows.len() && rows.len() >= if self.cluster.may_flicker() { 1 } else { 2 };
             self.expect(is_whole || !is_seamless, "no request fails", || {
                 format!("{answers:?} of {} addresses", rows.len())
             });

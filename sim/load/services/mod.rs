@@ -25,7 +25,7 @@ use self::exercise::Exercises;
 use self::specs::{DB, NAMES};
 use super::Load;
 use super::users::{Users, add_user};
-use crate::cluster::CLIENT_TIMEOUT;
+use crate::cluster::{CLIENT_TIMEOUT, EXERCISE_TIMEOUT};
 use crate::oracle::attempts::Ledger;
 use crate::oracle::recovery::RECOVERY_MAX;
 use crate::oracle::services::Addresses;
@@ -147,7 +147,7 @@ impl Load for Services {
         if !self.is_active.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (client, node) = run.client(CLIENT_TIMEOUT);
+        let (client, node) = run.client(EXERCISE_TIMEOUT);
         let exercises = Exercises::new(client, run.cluster.clone(), run.rng("exercises"));
         run.ask(node.spawn(exercises.run())).await
     }

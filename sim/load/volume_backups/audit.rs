@@ -13,9 +13,11 @@ use cairn_model::rules::backup::{job_of, work};
 use cairn_sdk::client::{Client, ClientError};
 
 use super::{BANK, await_end, finish, note_reported, policy, request, stop_tasks};
+use crate::cluster::Cluster;
 use crate::host::storage::{Mishap, SPEED};
 use crate::host::timer::sleep;
 use crate::oracle::attempts::Ledger;
+use crate::oracle::problems;
 use crate::oracle::repositories::{KEPT, Moment, REMEDY};
 
 /// A repair, a backup and the deletion of what is still damaged; perhaps a file or a lock that is deleted by hand.
@@ -23,13 +25,15 @@ const REMEDIES_MAX: usize = 8;
 
 pub(super) struct Audit<'a> {
     pub(super) client: &'a Client,
+    pub(super) cluster: &'a Cluster,
     pub(super) ledger: &'a Ledger,
     pub(super) address: &'a str,
     pub(super) owner: &'a str,
 }
 
 /// Audits the repository that the bank has used during the faults, if the bank is still there to name it.
-pub(super) async fn of_bank(client: &Client, ledger: &Ledger, address: &str) -> Result<(), BoxError> {
+pub(super) async fn of_bank(client: &Client, cluster: &Cluster, address: &str) -> Result<(), BoxError> {
+    let ledger = &*cluster.world.ledger;
     let Some(mut spec) = client.get_job(BANK).await?.versions.pop().and_then(|version| version.spec) else {
         return Ok(());
     };
@@ -37,7 +41,7 @@ pub(super) async fn of_bank(client: &Client, ledger: &Ledger, address: &str) -> 
     client.put_job(spec, None).await?;
     stop_tasks(client, ledger).await?;
     ledger.repositories().end_pardon(address, true);
-    let audit = Audit { client, ledger, address, owner: &format!("{BANK}/0") };
+    let audit = Audit { client, cluster, ledger, address, owner: &format!("{BANK}/0") };
     let began = ledger.repositories().now();
     // The bank may have no volume, or no backup.
     match client.maintain_repository(audit.request(MaintenanceMode::ReadAll)).await {
@@ -99,10 +103,7 @@ impl Audit<'_> {
     async fn problems(&self) -> Result<Vec<String>, BoxError> {
         // A linearizable read makes the member's state as new as the last reply.
         self.client.get_job(job_of(self.owner)).await?;
-        let problems = self.client.overview(false).await?.problems;
-        if problems.iter().any(|it| ["no_leader", "member_behind"].contains(&&*it.kind)) {
-            return Err("the member's state may be old".into());
-        }
+        let problems = problems::of_all_servers(self.client, self.cluster).await?;
         let is_meant = |kind: &str| ["backup_repository", "volume_backup"].contains(&kind);
         Ok(problems
             .into_iter()

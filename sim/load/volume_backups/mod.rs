@@ -20,7 +20,7 @@ use cairn_sdk::client::{Client, ClientError};
 
 use super::Load;
 use super::containers::remove;
-use crate::cluster::CLIENT_TIMEOUT;
+use crate::cluster::{CLIENT_TIMEOUT, Cluster, EXERCISE_TIMEOUT};
 use crate::host::restic::WRONG_PASSWORD;
 use crate::host::storage::Mishap;
 use crate::host::timer::timeout;
@@ -118,12 +118,12 @@ impl Load for VolumeBackups {
         if !is_active(run) {
             return Ok(());
         }
-        let (client, node) = run.client(CLIENT_TIMEOUT);
-        let world = run.cluster.world.clone();
+        let (client, node) = run.client(EXERCISE_TIMEOUT);
+        let cluster = run.cluster.clone();
         let (mut rng, address) = (run.rng("audit of backups"), address_of(run));
         let settles = async move {
-            world.ledger.repositories().storage(|storage| storage.place(address).repair());
-            let outcome = exercise(&client, &world.ledger, address, &mut rng).await;
+            cluster.world.ledger.repositories().storage(|storage| storage.place(address).repair());
+            let outcome = exercise(&client, &cluster, address, &mut rng).await;
             outcome.map_err(|why| format!("a volume is not backed up and restored: {why}"))
         };
         run.ask(node.spawn(settles)).await
@@ -272,13 +272,14 @@ pub(super) async fn adopt(client: &Client, volume: &str) -> Result<(), ClientErr
 
 /// Audits the bank's repository. Then backs a new bank up, updates it, restores it, goes back to the volume that was replaced,
 /// and damages its repository.
-async fn exercise(client: &Client, ledger: &Ledger, address: &str, rng: &mut RngStream) -> Result<(), BoxError> {
+async fn exercise(client: &Client, cluster: &Cluster, address: &str, rng: &mut RngStream) -> Result<(), BoxError> {
+    let ledger = &*cluster.world.ledger;
     if client.is_before(format::BACKUPS).await? {
         return remove(client, &[CLERK]).await;
     }
     let has_maintenance = !client.is_before(format::REPOSITORIES).await?;
     if has_maintenance {
-        audit::of_bank(client, ledger, address).await?;
+        audit::of_bank(client, cluster, address).await?;
     }
     clean_up(client, ledger).await?;
     let name = format!("{BANK}-new");
@@ -316,7 +317,7 @@ async fn exercise(client: &Client, ledger: &Ledger, address: &str, rng: &mut Rng
     started(&|start| start.volume == first.volume).await?;
     sometimes!("an instance went back to the volume that a restore had replaced");
     if has_maintenance {
-        audit::Audit { client, ledger, address, owner: &owner }.with_mishap(rng).await?;
+        audit::Audit { client, cluster, ledger, address, owner: &owner }.with_mishap(rng).await?;
     }
     clean_up(client, ledger).await
 }
@@ -349,7 +350,7 @@ async fn await_end(client: &Client, id: TaskId) -> Result<Task, BoxError> {
 
 /// Removes the jobs, tasks, volumes and copies of this load.
 async fn clean_up(client: &Client, ledger: &Ledger) -> Result<(), BoxError> {
-    let jobs = client.list_jobs("").await?.jobs.into_iter().filter_map(|summary| summary.job);
+    let jobs = crate::oracle::jobs::list(client).await?.into_iter().filter_map(|summary| summary.job);
     for job in jobs.filter(|job| job.name.starts_with(BANK) || [CLERK, AUDITOR].contains(&&*job.name)) {
         remove(client, &[&job.name]).await?;
     }

@@ -22,7 +22,6 @@ use std::time::Duration;
 use cairn_control::problems::Findings;
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, Token};
-use cairn_model::limits::ELECTION_TIMEOUT;
 use cairn_model::proto::v1::{Attempt, Head, Job, JobSpec, Task, Volume, Worker};
 use cairn_model::time::ClusterTime;
 use cairn_state::machine::StateReader;
@@ -189,7 +188,7 @@ impl<'a> Scene<'a> {
     }
 
     /// Whether nothing that is needed has been disturbed from `from` on. With `survives_server`, one server or one of its
-    /// links may have been, if the others are a quorum and elect a leader as soon as by default.
+    /// links may have been, if the others are a quorum and recover as soon as by default.
     fn could_work(&self, needs: Needs, from: Duration, survives_server: bool) -> bool {
         let (plan, scopes) = (&self.cluster.plan, self.cluster.disturbances.since(from));
         let is_hit = match needs {
@@ -202,8 +201,7 @@ impl<'a> Scene<'a> {
     }
 
     fn survives_server(&self) -> bool {
-        self.cluster.watch.voters().is_some_and(|voters| voters.len() >= 3)
-            && self.cluster.plan.election_timeout_max() <= ELECTION_TIMEOUT
+        self.cluster.watch.voters().is_some_and(|voters| voters.len() >= 3) && self.cluster.plan.recovers_as_usual()
     }
 
     fn describe_disturbances(&self, from: Duration) -> String {
@@ -214,7 +212,13 @@ impl<'a> Scene<'a> {
             Scope::Cluster => "the cluster".into(),
         };
         let all: Vec<String> = self.cluster.disturbances.since(from).into_iter().map(describe).collect();
-        if all.is_empty() { "nothing was disturbed".into() } else { format!("disturbed: {}", all.join(", ")) }
+        let text =
+            if all.is_empty() { "nothing was disturbed".into() } else { format!("disturbed: {}", all.join(", ")) };
+        let is_healed = self.cluster.healed_at.get().is_some_and(|healed| *healed < from);
+        match self.cluster.plan.has_bulk() && !is_healed {
+            true => format!("{text}; large values went over thin links"),
+            false => text,
+        }
     }
 }
 

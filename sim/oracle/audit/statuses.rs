@@ -63,7 +63,11 @@ fn workers(scene: &Scene<'_>, doubts: &mut Doubts) {
         let Some(place) = scene.place(worker.id) else { continue };
         let (id, host, status) = (worker.id, &scene.cluster.members[place].host, worker.status());
         if !host.is_up() {
-            if status == WorkerStatus::Online && !worker.is_suspect {
+            // Only the server that has a worker's stream sees it close.
+            let went_off = scene.now - host.off_for().unwrap_or_default();
+            let was_watched = scene.could_work(Needs::Quorum, went_off.saturating_sub(PROMPT), false);
+            if status == WorkerStatus::Online && !worker.is_suspect && (was_watched || place < scene.cluster.plan.nodes)
+            {
                 doubts.raise(WORKERS, Needs::Quorum, PROMPT, format!("worker {id} is off, and is no suspect"));
             }
             if status != WorkerStatus::Offline {

@@ -85,12 +85,12 @@ fn backups(head: &Head, rows: &View, volumes: &[Volume], now: WallTime) -> Resul
     candidates.sort_by_key(|(_, command)| (command.cause() != BackupCause::Update, command.seen));
     let mut taken = if candidates.is_empty() { Vec::new() } else { turns::running(rows, volumes)? };
     for (turn, command) in candidates {
-        if due.len() < BACKUP_COMMANDS_MAX && turn.obstacle(rows, &taken)?.is_none() {
+        if due.len() < limit!(BACKUP_COMMANDS_MAX) && turn.obstacle(rows, &taken)?.is_none() {
             taken.push(turn);
             due.push(command);
         }
     }
-    due.truncate(BACKUP_COMMANDS_MAX);
+    due.truncate(limit!(BACKUP_COMMANDS_MAX));
     Ok(due)
 }
 
@@ -130,7 +130,7 @@ fn maintenances(
     let mut busy = Vec::from_iter(running.into_values());
     let mut chosen = Vec::<Repository>::new();
     for (volume, row) in candidates {
-        if commands.len() < BACKUP_COMMANDS_MAX
+        if commands.len() < limit!(BACKUP_COMMANDS_MAX)
             && !chosen.iter().any(|other| is_same(other, &row))
             && let Some(worker) = maintainer(rows, &row, volume.home, soon)?
             && busy.iter().filter(|other| **other == worker).count() < MAINTENANCES_AT_ONCE_MAX
@@ -141,7 +141,7 @@ fn maintenances(
             chosen.push(row);
         }
     }
-    commands.truncate(BACKUP_COMMANDS_MAX);
+    commands.truncate(limit!(BACKUP_COMMANDS_MAX));
     Ok(commands)
 }
 
@@ -163,7 +163,7 @@ fn stale_restores(rows: &View, volumes: &[Volume], now: WallTime) -> Result<Vec<
             stale.push(StopTask { id: task.id });
         }
     }
-    stale.truncate(BACKUP_COMMANDS_MAX);
+    stale.truncate(limit!(BACKUP_COMMANDS_MAX));
     Ok(stale)
 }
 

@@ -61,7 +61,7 @@ pub fn expire_among<'a>(
     let now = ClusterTime(head.cluster_time_ms);
     let sessions: Vec<u64> = session::idle(rows, now)?.into_iter().map(|session| session.0).collect();
     let expired = workers.into_iter().filter(|worker| worker::is_due(worker, now));
-    let workers: Vec<u64> = expired.map(|worker| worker.id).take(EXPIRE_WORKERS_MAX).collect();
+    let workers: Vec<u64> = expired.map(|worker| worker.id).take(limit!(EXPIRE_WORKERS_MAX)).collect();
     let mut kinds = Vec::new();
     if !sessions.is_empty() {
         kinds.push(Kind::ExpireSessions(v1::ExpireSessions { sessions }));

@@ -48,7 +48,7 @@ impl Renewals {
             return false;
         };
         let before = own.renewed.get(&lease).map(|(at, _)| *at);
-        if before.is_none() && own.renewed.len() >= RENEWALS_KEPT {
+        if before.is_none() && own.renewed.len() >= limit!(RENEWALS_KEPT) {
             return false;
         }
         own.renewed.insert(lease, (now.max(before.unwrap_or_default()), Duration::from_secs(row.ttl_s)));

@@ -97,7 +97,7 @@ impl Client {
     pub async fn list(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>, ClientError> {
         let (key, range_end) = with_prefix(prefix.as_ref());
         let range = RangeRequest { key, range_end, ..RangeRequest::default() };
-        Ok(self.range_in_pages(range, RANGE_PAGE_KEYS).await?.kvs)
+        Ok(self.range_in_pages(range, limit!(RANGE_PAGE_KEYS)).await?.kvs)
     }
 
     /// Reads a range in key order, in pages of `page_keys` keys (at least 1), all at the first page's revision. The

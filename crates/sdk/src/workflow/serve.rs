@@ -381,7 +381,7 @@ impl Session {
                 bytes += record.encoded_len();
                 bytes <= BATCH_BYTES_MAX
             };
-            let some = waiting.iter().take(RUN_RECORDS_MAX).take_while(fits).count().max(1);
+            let some = waiting.iter().take(limit!(RUN_RECORDS_MAX)).take_while(fits).count().max(1);
             waiting.iter().take(some).map(|(_, record)| record.clone()).collect()
         };
         match execute(&self.client, self.cluster, Kind::RecordRuns(RecordRuns { host: self.id, records })).await {

@@ -312,9 +312,11 @@ impl Runs {
         let server = self.host.server.clone();
         loop {
             let view = server.reader.shared_view()?;
-            let (seen, (runs, after)) =
-                (Index(view.0.applied_index), workflow::changed(&view.1, self.host.id, self.after, RUN_NEWS_MAX)?);
-            let has_more = runs.len() >= RUN_NEWS_MAX;
+            let (seen, (runs, after)) = (
+                Index(view.0.applied_index),
+                workflow::changed(&view.1, self.host.id, self.after, limit!(RUN_NEWS_MAX))?,
+            );
+            let has_more = runs.len() >= limit!(RUN_NEWS_MAX);
             self.after = after;
             runs.into_iter().try_for_each(|run| self.on_changed(&view.1, run))?;
             // A restored run may repeat its steps, so the operator must be able to cancel it first.

@@ -119,7 +119,7 @@ pub(crate) fn sweep(apply: &mut Apply<'_>, sweep: &v1::SweepVersions) -> Result<
         let mut index = apply.index.write().expect("no code panics while it holds the index");
         let bytes_max =
             if apply.has(format::SWEPT_BY_BYTES) && sweep.bytes_max > 0 { sweep.bytes_max } else { u64::MAX };
-        index.sweep_within(&from, apply.head.compacted, SWEEP_ROWS_MAX, SWEEP_KEYS_MAX, bytes_max)
+        index.sweep_within(&from, apply.head.compacted, limit!(SWEEP_ROWS_MAX), limit!(SWEEP_KEYS_MAX), bytes_max)
     };
     for at in &swept.rows {
         let removed = VERSIONS.at(*at).take(&mut apply.rows)?;

@@ -157,7 +157,7 @@ impl Defragmenter {
         let (_, view) = self.reader.view()?;
         match changes {
             None => copy.rows(&view, step_bytes)?,
-            Some(changes) if changes.len() * ROW_BYTES > step_bytes && copy.rounds < DEFRAGMENT_ROUNDS_MAX => {
+            Some(changes) if changes.len() * ROW_BYTES > step_bytes && copy.rounds < limit!(DEFRAGMENT_ROUNDS_MAX) => {
                 sometimes!("much was changed while a state was written anew");
                 copy.rounds += 1;
                 copy.changes(&view, &changes, false)?;

@@ -464,7 +464,7 @@ impl State {
         let mut outcomes = Vec::with_capacity(entries.len());
         let mut answered = 0;
         for entry in entries {
-            if answered > ANSWERS_BYTES_MAX {
+            if answered > limit!(ANSWERS_BYTES_MAX) {
                 break;
             }
             assert_eq!(entry.index.0, apply.head.applied_index + 1, "entries are applied in order, each once");

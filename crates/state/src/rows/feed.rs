@@ -139,7 +139,7 @@ struct Inbox {
 impl Inbox {
     fn add(&mut self, task: TaskId, index: Index) {
         self.tasks.insert(task, index);
-        if self.tasks.len() > SUBSCRIPTION_TASKS_MAX {
+        if self.tasks.len() > limit!(SUBSCRIPTION_TASKS_MAX) {
             self.tasks.clear();
             self.everything = Some(index);
         }
@@ -210,7 +210,7 @@ impl Feed {
                 Change::Service => inner.wakes_services = true,
             }
         }
-        let excess = inner.rows.len().saturating_sub(FEED_CHANGES_MAX);
+        let excess = inner.rows.len().saturating_sub(limit!(FEED_CHANGES_MAX));
         if let Some((dropped, _)) = inner.rows.drain(..excess).next_back() {
             inner.complete_after = dropped;
         }

@@ -70,7 +70,11 @@ pub fn expiry(
             ended.leases.push(lease.0);
             ended.ends_ms.push(row.end_ms);
         }
-        Ok(if ended.leases.len() < EXPIRE_LEASES_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        Ok(if ended.leases.len() < limit!(EXPIRE_LEASES_MAX) {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        })
     })?;
     Ok(ended)
 }

@@ -25,7 +25,7 @@ pub fn idle(rows: &impl Read, now: ClusterTime) -> Result<Vec<SessionId>, Fault>
         if is_idle(&row.value()?, now) {
             idle.push(row.key()?);
         }
-        Ok(if idle.len() < EXPIRE_SESSIONS_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        Ok(if idle.len() < limit!(EXPIRE_SESSIONS_MAX) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
     Ok(idle)
 }

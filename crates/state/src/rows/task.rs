@@ -93,8 +93,8 @@ pub fn list_in(
     is_visible: &dyn Fn(&str) -> bool,
 ) -> Result<v1::ListTasksReply, Fault> {
     let limit = match request.limit as usize {
-        0 => TASKS_PAGE_MAX,
-        limit => limit.min(TASKS_PAGE_MAX),
+        0 => limit!(TASKS_PAGE_MAX),
+        limit => limit.min(limit!(TASKS_PAGE_MAX)),
     };
     let mut reply = v1::ListTasksReply::default();
     TASKS.all().after(TaskId(request.after)).each(rows, |task| {

@@ -3,13 +3,17 @@
 use std::path::Path;
 use std::time::Duration;
 
+use cairn_sim::bugs::known::{self, KnownFailure};
 use cairn_sim::plan::Plan;
 use cairn_sim::record::trace::Stop;
 use cairn_sim::record::{diagram, export};
-use cairn_sim::run::Mode;
 use cairn_sim::run::shrink::{Case, failure, shrink};
+use cairn_sim::run::{Mode, Report};
 
 use super::{Files, child, usage, write, write_json};
+
+/// The seeds under which the case of a known failure is tried.
+const KNOWN_SEEDS: u64 = 100;
 
 fn find_case(seed: Option<u64>, case: Option<&Path>, mode: Mode) -> Result<Case, String> {
     let Some(path) = case else {
@@ -27,8 +31,11 @@ pub fn run(seed: Option<u64>, case: Option<&Path>, files: &Files, mode: Mode) ->
         files.save.as_deref().map_or(Ok(()), |path| write_json(path, &case))?;
         let report = case.run(mode);
         println!("{}{report}", report.plan);
-        let marks: Vec<String> = report.marks.iter().map(|(name, count)| format!("{name} ({count})")).collect();
-        println!("came by: {}", marks.join("; "));
+        let marks = report.marks.iter().filter(|(name, _)| !name.starts_with(known::MARK_PREFIX));
+        println!("came by: {}", Vec::from_iter(marks.map(|(name, count)| format!("{name} ({count})"))).join("; "));
+        for failure in known::all().filter(|failure| shows(&report, failure)) {
+            println!("{}{}: {}", known::MARK_PREFIX, failure.name, failure.what);
+        }
         if let Some(failed) = &report.failed {
             println!("{failed}");
         }
@@ -44,6 +51,34 @@ pub fn run(seed: Option<u64>, case: Option<&Path>, files: &Files, mode: Mode) ->
         Ok::<i32, String>(report.verdict.code())
     };
     run().unwrap_or_else(|why| usage(&why))
+}
+
+fn shows(report: &Report, failure: &KnownFailure) -> bool {
+    report.marks.keys().any(|mark| mark.strip_prefix(known::MARK_PREFIX) == Some(&failure.name))
+}
+
+/// Checks that the case of each known failure still shows it. Returns the exit status.
+///
+/// # Errors
+/// A case could not be read.
+pub fn known_failures(folder: &Path, mode: Mode) -> Result<i32, String> {
+    let mut status = 0;
+    for failure in known::all() {
+        let stored = find_case(None, Some(&folder.join(&failure.name).with_extension("json")), mode)?;
+        // A change of the product makes a seed another run, so the plan is tried under other seeds, too.
+        let mut seeds = [stored.seed].into_iter().chain(0..KNOWN_SEEDS);
+        match seeds.find(|seed| shows(&Case { seed: *seed, ..stored.clone() }.run(mode), failure)) {
+            Some(seed) => println!("{}: seed {seed} shows it", failure.name),
+            None => {
+                println!(
+                    "{}: none of {KNOWN_SEEDS} seeds shows it; if it is fixed, remove it from the list",
+                    failure.name
+                );
+                status = 1;
+            }
+        }
+    }
+    Ok(status)
 }
 
 /// Parses the stop condition of a replay from `--until` or `--break`.
@@ -90,14 +125,17 @@ fn size(case: &Case) -> String {
 }
 
 /// Shrinks the seed's case to the smallest one found that fails in the same way, and returns it with its result.
-/// Returns `None` if the seed passes.
+/// Returns `None` if the seed passes, and meets no known failure.
 ///
 /// # Errors
 /// No process could be started for a run.
 pub fn smallest(seed: u64, go_on: &dyn Fn(usize) -> bool, mode: Mode) -> Result<Option<(Case, child::Done)>, String> {
     let (case, pool) = (Case::of_seed(seed, mode), child::Pool::new(mode));
     let run = |case: &Case| pool.run(child::Job::of(case));
-    let way = |done: child::Done| Some(failure(&done.symptom?, &done.verdict));
+    let way = |done: child::Done| match &done.symptom {
+        Some(symptom) => Some(failure(symptom, &done.verdict)),
+        None => done.marks.into_keys().find(|mark| mark.starts_with(known::MARK_PREFIX)),
+    };
     let Some(failed) = way(run(&case)?) else { return Ok(None) };
     eprintln!("seed {seed}: {}", size(&case));
     // A case detects a planted bug only if it passes with the bug disabled.

@@ -167,6 +167,12 @@ enum Command {
         #[arg(long, default_value_t = cores())]
         jobs: usize,
     },
+    /// Check that each known failure still happens; see sim/bugs/known.toml
+    Known {
+        /// The directory of their cases
+        #[arg(long, default_value = "sim/bugs/known")]
+        folder: PathBuf,
+    },
     /// Measure how fast seeds run, and where the time goes
     Report {
         /// The first seed
@@ -261,6 +267,7 @@ fn only_whole(command: &Command, mode: Mode) -> Result<Mode, String> {
         Command::Run { files: Files { history: Some(_), .. }, .. } => "--history",
         Command::Real(_) => "real",
         Command::Scenarios { .. } => "scenarios",
+        Command::Known { .. } => "known",
         _ => return Ok(mode),
     };
     if mode.model { Err(format!("{what} is of whole nodes: leave out --model")) } else { Ok(mode) }
@@ -296,6 +303,7 @@ fn perform(command: Command, mode: Mode) -> i32 {
                 Effort { from, seeds: if renew > 0 { renew } else { SCENARIO_SEEDS }, kills: 1, ablation: false, jobs };
             bugs::scenarios(&folder, effort, renew > 0, mode).unwrap_or_else(|why| usage(&why))
         }
+        Command::Known { folder } => cases::known_failures(&folder, mode).unwrap_or_else(|why| usage(&why)),
         Command::Score(options) => score::run(&options, mode).unwrap_or_else(|why| usage(&why)),
         Command::CheckMutants => copy::check().map_or_else(|why| usage(&why), |()| 0),
         Command::Mutants { names, from, seeds, kills, ablation, jobs } => {

@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use cairn_sim::bugs::known;
 use cairn_sim::record::mark::MARKS;
 use cairn_sim::run::Mode;
 use serde::Serialize;
@@ -133,6 +134,9 @@ pub fn run(from: u64, count: u64, jobs: usize, mode: Mode) -> Result<Outcome, St
         MARKS.len() - missing.len(),
         MARKS.len()
     );
+    for (name, seeds) in outcome.marks.iter().filter(|(name, _)| name.starts_with(known::MARK_PREFIX)) {
+        println!("{name}, in {seeds} of the seeds");
+    }
     if !missing.is_empty() {
         println!("never: {}", missing.join("; "));
     }

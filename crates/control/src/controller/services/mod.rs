@@ -156,7 +156,7 @@ impl Services {
         self.passes += 1;
         self.is_behind = false;
         self.is_overloaded = self.workers.are_late(soon);
-        let budget = if self.is_overloaded { 1 } else { PASS_INSTANCES_MAX };
+        let budget = if self.is_overloaded { 1 } else { limit!(PASS_INSTANCES_MAX) };
         // Changed jobs come first. Jobs with an expired timer have a separate budget.
         let (mut due, mut instances) = (Vec::new(), [0, 0]);
         for ((is_timed, _), job) in turns {

@@ -69,7 +69,7 @@ impl<'a> Round<'a> {
     pub(super) fn run(mut self, is_thorough: bool) -> Result<AssignTasks, Fault> {
         let has_claims = self.head.format >= format::SCHEDULING;
         while let Some(line) = self.scheduler.queue.next(&self.scheduler.fleet) {
-            if self.decisions >= if has_claims { ROUND_DECISIONS_MAX } else { ASSIGN_TASKS_MAX } {
+            if self.decisions >= if has_claims { limit!(ROUND_DECISIONS_MAX) } else { limit!(ASSIGN_TASKS_MAX) } {
                 return Ok(self.plan);
             }
             self.serve(line)?;

@@ -88,7 +88,7 @@ impl Lease for LeaseService {
                 let (server, caller) = (server.clone(), caller.clone());
                 async move { keep_alive(&server, &caller, request).await }
             })
-            .try_buffered(KEEP_ALIVES_MAX);
+            .try_buffered(limit!(KEEP_ALIVES_MAX));
         // The first error ends the stream.
         let state = (Box::pin(answers), Box::pin(alone), entered);
         let answers = stream::try_unfold(state, |(mut answers, mut alone, entered)| async move {

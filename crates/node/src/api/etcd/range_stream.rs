@@ -113,7 +113,8 @@ struct Page {
 
 impl Page {
     fn fit(&self, head: &Head, rows: &View, rights: Rights<'_>) -> Result<(RangeRequest, u64), NoAnswer> {
-        let mut page = RangeRequest { limit: self.range.limit.min(RANGE_STREAM_KEYS_MAX), ..self.range.clone() };
+        let mut page =
+            RangeRequest { limit: self.range.limit.min(limit!(RANGE_STREAM_KEYS_MAX)), ..self.range.clone() };
         loop {
             match page.bytes(head, rows, rights)? {
                 bytes if bytes <= self.bytes_max || page.limit == 1 => return Ok((page, bytes)),

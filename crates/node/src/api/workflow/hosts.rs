@@ -106,7 +106,8 @@ impl Following {
             if !workflow::has_host(&rows, self.host, &self.user).map_err(internal)? {
                 return Err(Status::not_found(format!("unknown workflow host {:016x}", self.host)));
             }
-            let (runs, change) = workflow::changed(&rows, self.host, self.after, RUN_NEWS_MAX).map_err(internal)?;
+            let (runs, change) =
+                workflow::changed(&rows, self.host, self.after, limit!(RUN_NEWS_MAX)).map_err(internal)?;
             if !runs.is_empty() || clock.now() >= until {
                 return self.build_reply(&rows, runs, change);
             }
@@ -125,12 +126,12 @@ impl Following {
             self.sent.clear();
         }
         for run in runs {
-            if bytes >= RUN_PAGE_BYTES {
+            if bytes >= limit!(RUN_PAGE_BYTES) {
                 break;
             }
             let before = self.sent.get(&run.number).filter(|(fence, _)| *fence == run.fence).map(|(_, sent)| *sent);
             // The first update of a run includes its journal only if that is short.
-            let from = before.or((run.bytes < RUN_PAGE_BYTES as u64 / 8).then_some(0)).unwrap_or(run.entries);
+            let from = before.or((run.bytes < limit!(RUN_PAGE_BYTES) as u64 / 8).then_some(0)).unwrap_or(run.entries);
             let entries = match from < run.entries {
                 true => workflow::entries(rows, &run, from).map_err(internal)?,
                 false => Vec::new(),

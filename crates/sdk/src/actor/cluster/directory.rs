@@ -139,7 +139,7 @@ impl Directory {
 
     pub(super) async fn load(&self, client: &Client) -> Result<(), ClientError> {
         let range = RangeRequest { key: DIRECTORY.into(), range_end: ACTIVATIONS.into(), ..RangeRequest::default() };
-        let found = client.range_in_pages(range, RANGE_PAGE_KEYS).await?;
+        let found = client.range_in_pages(range, limit!(RANGE_PAGE_KEYS)).await?;
         let mut cache = Cache { revision: revision(found.header.as_ref()).0, ..Cache::default() };
         found.kvs.iter().for_each(|row| cache.apply(row, client.io.clock.now()));
         cache.departed = self.read(|old| old.departed.clone());

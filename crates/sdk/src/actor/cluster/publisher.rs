@@ -96,7 +96,7 @@ impl Publisher {
         let queue = &mut lock(&self.state).queue;
         let first = class(queue.front()?);
         let (mut batch, mut passed, mut blocked) = (Vec::new(), Vec::new(), BTreeSet::new());
-        while batch.len() < ACTOR_CLAIMS_AT_ONCE
+        while batch.len() < limit!(ACTOR_CLAIMS_AT_ONCE)
             && passed.len() < 4 * ACTOR_CLAIMS_AT_ONCE
             && let Some(change) = queue.pop_front()
         {

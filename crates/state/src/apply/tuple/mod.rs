@@ -157,7 +157,7 @@ fn settle(apply: &mut Apply<'_>, space: &str, hold: &SettleTuple) -> Result<Tupl
 /// Removes expired tuples, and clears the holds that have ended.
 pub(crate) fn expire(apply: &mut Apply<'_>) -> Result<ExpireTuplesReply, Fault> {
     let now = apply.head.cluster_time_ms;
-    for (space, id) in rows::tuple::index::due(&apply.rows, now, EXPIRE_TUPLES_MAX)? {
+    for (space, id) in rows::tuple::index::due(&apply.rows, now, limit!(EXPIRE_TUPLES_MAX))? {
         let tuple =
             rows::tuple::index::find(&apply.rows, &space, id)?.ok_or_else(|| Fault::new("a deadline has no tuple"))?;
         if has_expired(&tuple, now) {

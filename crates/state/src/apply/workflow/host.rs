@@ -343,7 +343,7 @@ pub(super) fn leave(apply: &mut Apply<'_>, mut host: RunHost, is_lost: bool) -> 
 
 /// Reassigns up to `TURN_RUNS_MAX` runs of a departed workflow host, and returns their number.
 pub(super) fn reassign_runs(apply: &mut Apply<'_>, host: &RunHost, is_lost: bool) -> Result<usize, Fault> {
-    let hosted = RUNS_HOSTED.under(host.id).take(&apply.rows, TURN_RUNS_MAX)?;
+    let hosted = RUNS_HOSTED.under(host.id).take(&apply.rows, limit!(TURN_RUNS_MAX))?;
     let moved = hosted.len();
     for row in hosted {
         let Some(mut run) = take_listed(apply, &row)? else { continue };
@@ -353,7 +353,7 @@ pub(super) fn reassign_runs(apply: &mut Apply<'_>, host: &RunHost, is_lost: bool
         }
         put(apply, &mut run)?;
     }
-    if moved < TURN_RUNS_MAX {
+    if moved < limit!(TURN_RUNS_MAX) {
         RUN_HOSTS.remove(&mut apply.rows, host.id)?;
     }
     Ok(moved)

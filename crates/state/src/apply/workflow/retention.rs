@@ -59,7 +59,7 @@ pub(super) fn revive(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> 
 /// Refuses new runs and signals while the journals of live runs take `RUNS_BYTES_MAX`, or the namespace is full.
 pub(super) fn make_room(apply: &mut Apply<'_>, workflow: &str, growth: Growth) -> Result<Result<(), Reject>, Fault> {
     if is_durable(apply) && apply.head.runs_bytes >= RUNS_BYTES_MAX {
-        forget(apply, TURN_RUNS_MAX)?;
+        forget(apply, limit!(TURN_RUNS_MAX))?;
     }
     let full = || Reject::LimitReached { what: frozen::limit::ALL_JOURNALS.into(), limit: RUNS_BYTES_MAX };
     if apply.head.runs_bytes >= RUNS_BYTES_MAX {
@@ -80,7 +80,7 @@ fn evict(apply: &mut Apply<'_>, namespace: &str) -> Result<Result<(), Reject>, F
         let ended_at = |ended_at_ms| ChargedKey { namespace, is_call, ended_at_ms, run: 0 };
         // An ended workflow still has its state, which must go before new state is refused at nine tenths.
         while used.stored_bytes + used.ended_bytes > max / 10 * 8
-            && rows < TURN_ENTRIES_MAX
+            && rows < limit!(TURN_ENTRIES_MAX)
             && let Some(row) = CHARGED_RUNS.between(ended_at(0), ended_at(latest)).first(&apply.rows)?
         {
             let Some(mut run) = take_listed(apply, &row)? else { continue };
@@ -113,7 +113,7 @@ fn forget_of(apply: &mut Apply<'_>, ends: RunsByTime, most: usize) -> Result<usi
         && let Some(oldest) = ends.all().first(&apply.rows)?
     {
         let is_crowded = is_crowded(&apply.head, ends);
-        if !is_old(oldest.key()?, now) && !is_crowded || rows >= TURN_ENTRIES_MAX {
+        if !is_old(oldest.key()?, now) && !is_crowded || rows >= limit!(TURN_ENTRIES_MAX) {
             break;
         }
         handled += 1;

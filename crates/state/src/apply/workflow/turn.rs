@@ -17,7 +17,7 @@ use crate::schema::{RUN_TIMERS, TimerKey};
 /// on, and deletes old runs. Returns the number of runs handled.
 pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
     let now = ClusterTime(apply.head.cluster_time_ms);
-    let mut left = TURN_RUNS_MAX;
+    let mut left = limit!(TURN_RUNS_MAX);
     for host in hosts(&apply.rows)? {
         if is_lost(&apply.head, &host, now) {
             sometimes!("a host of workflows was lost");
@@ -28,7 +28,7 @@ pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
             left = left.saturating_sub(host::reassign_runs(apply, &host, is_lost)?);
         }
         if left == 0 {
-            return Ok(TURN_RUNS_MAX as u64);
+            return Ok(limit!(TURN_RUNS_MAX) as u64);
         }
     }
     for waiting in placeable(&apply.rows)? {
@@ -46,7 +46,7 @@ pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
     left -= settings::admit_queued(apply, left)?;
     left -= retention::forget(apply, left)?;
     left -= object::forget_results(apply, left)?;
-    Ok((TURN_RUNS_MAX - left) as u64)
+    Ok((limit!(TURN_RUNS_MAX) - left) as u64)
 }
 
 /// Fires up to `most` due timers, and returns their number.

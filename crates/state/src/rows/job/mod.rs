@@ -136,11 +136,11 @@ pub fn list_in(
         if is_visible(namespace::of(&job.name)) {
             found.push(job);
         }
-        let is_full = found.len() > JOBS_PAGE_MAX;
+        let is_full = found.len() > limit!(JOBS_PAGE_MAX);
         Ok(if is_full { std::ops::ControlFlow::Break(()) } else { std::ops::ControlFlow::Continue(()) })
     })?;
-    let more = found.len() > JOBS_PAGE_MAX;
-    found.truncate(JOBS_PAGE_MAX);
+    let more = found.len() > limit!(JOBS_PAGE_MAX);
+    found.truncate(limit!(JOBS_PAGE_MAX));
     let summary = |job: Job| {
         let run = run_of(rows, &job.name, job.runs)?;
         let spec = spec(rows, &job)?;

@@ -196,7 +196,7 @@ impl KeyIndex {
     /// Caches the number of keys remaining in a paginated range. Its revision must be committed.
     pub(crate) fn note_count(&self, rest: Rest, count: usize) {
         let mut rests = self.rests.lock().expect("no code panics while it holds the counts");
-        if rests.len() == PAGED_RANGES_KEPT {
+        if rests.len() == limit!(PAGED_RANGES_KEPT) {
             rests.pop_front();
         }
         rests.push_back((rest, count));
@@ -300,7 +300,7 @@ impl KeyIndex {
         }
         let mut looked = 0;
         for (key, versions) in bounds(key, range_end).into_iter().flat_map(|range| self.keys.range::<[u8], _>(range)) {
-            if looked == SELECT_KEYS_MAX {
+            if looked == limit!(SELECT_KEYS_MAX) {
                 return (looked, Some(key.clone()));
             }
             looked += 1;

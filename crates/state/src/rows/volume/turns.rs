@@ -82,7 +82,7 @@ impl Turn {
         }
         let neighbours = Vec::from_iter(others.iter().filter(|it| it.home == self.home && it.key() == self.key()));
         let Some(first) = neighbours.first() else { return Ok(None) };
-        if neighbours.len() >= BACKUPS_AT_ONCE_MAX {
+        if neighbours.len() >= limit!(BACKUPS_AT_ONCE_MAX) {
             return Ok(Some(format!("{} backups from its worker use the repository", neighbours.len())));
         }
         // The reported space does not show a capture that is still growing.

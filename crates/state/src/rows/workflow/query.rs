@@ -26,7 +26,7 @@ pub fn entries(rows: &impl Read, run: &Run, from: u64) -> Result<Vec<RunEntry>, 
     let mut bytes = 0;
     super::journal_from(run, from).each(rows, |entry| {
         bytes += entry.encoded_len();
-        if !found.is_empty() && bytes > RUN_PAGE_BYTES {
+        if !found.is_empty() && bytes > limit!(RUN_PAGE_BYTES) {
             return Ok(ControlFlow::Break(()));
         }
         found.push(entry);
@@ -99,7 +99,7 @@ pub fn list(head: &v1::Head, rows: &impl Read, asked: &v1::ListRuns) -> Result<v
             bytes += run.encoded_len();
             runs.push(as_shown(head, run));
         }
-        if runs.len() >= RUNS_PAGE_MAX || scanned >= SCANNED_MAX || bytes >= RUN_PAGE_BYTES {
+        if runs.len() >= limit!(RUNS_PAGE_MAX) || scanned >= SCANNED_MAX || bytes >= RUN_PAGE_BYTES {
             next = Some(name);
             return Ok(ControlFlow::Break(()));
         }
