@@ -100,6 +100,8 @@ pub const RESERVED_SPACE: u32 = 9;
 pub const NAMED_PERMISSIONS: u32 = 9;
 /// The first format in which repositories of backups are remembered and maintained, and their addresses take secrets.
 pub const REPOSITORIES: u32 = 10;
+/// The first format in which the failed move of one volume ends the moves of the volumes that are linked to it.
+pub const LINKED_FAILURES: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

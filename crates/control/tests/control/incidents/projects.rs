@@ -99,6 +99,23 @@ fn a_move_needs_room_for_all_sharers_and_is_cancelled_for_all() {
 }
 
 #[test]
+fn linked_volumes_stay_together_if_the_move_of_one_fails() {
+    let (mut it, home) = Incident::with_sharer(2);
+    it.order(0, Verb::Move, 0).unwrap();
+    it.wait(3_000);
+    let volume = it.volume(1);
+    let v1::VolumeOrder { token, to, .. } = volume.orders[0];
+    let worker = if volume.is_outgoing() { to } else { home };
+    let result = Some(v1::OrderResult { token, error: "no storage space".into() });
+    let volumes =
+        vec![v1::VolumeReport { name: volume.name, token, attempt: volume.attempt, result, ..Default::default() }];
+    it.cluster.send(vec![Command::ReportVolumes(v1::ReportVolumes { worker, volumes, ..Default::default() })]);
+    it.wait(60_000);
+    assert_eq!((it.volume(0).home, it.volume(1).home, it.sides()), (home, home, vec![(1, home); 2]));
+    assert!(it.volume(0).finished.iter().any(|order| order.error.ends_with("has failed: no storage space")));
+}
+
+#[test]
 fn a_container_runs_only_where_its_namespace_may_write_the_path() {
     let mut it = Incident::at(Kind::Plain, Room::Ample, Moment::Steady);
     let mount = v1::Mount { host_path: "/srv/media/films".into(), path: "/films".into(), ..Default::default() };

@@ -231,6 +231,23 @@ fn finish(apply: &mut Apply<'_>, volume: &mut Volume, error: String) -> Result<(
     Ok(())
 }
 
+/// Ends the first order with an error. If it is a move, the linked volumes stay with this one: their sharers need all on
+/// one worker.
+fn fail(apply: &mut Apply<'_>, volume: &mut Volume, error: &str) -> Result<(), Fault> {
+    let (id, verb) = (volume.orders[0].id, volume.orders[0].verb());
+    finish(apply, volume, error.into())?;
+    if verb != Verb::Move || !apply.has(format::LINKED_FAILURES) {
+        return Ok(());
+    }
+    let why = frozen::volume::linked_move_failed(volume.owner(), error);
+    for mut other in Group::of(&apply.rows, volume)?.volumes.into_iter().skip(1) {
+        if cancel_moves(apply, &mut other, |order| order.id == id, &why)? {
+            settle(apply, other)?;
+        }
+    }
+    recall(apply, volume, &[id])
+}
+
 /// Has the home make its copy the active one before anything else.
 pub(super) fn push_activation(volume: &mut Volume) {
     volume.orders.insert(0, VolumeOrder { verb: Verb::Activate.into(), ..VolumeOrder::default() });
@@ -289,7 +306,8 @@ pub(super) fn on_report(
     match &report.result {
         // The source's success is only the first half of a move.
         Some(result) if result.error.is_empty() && order.verb() == Verb::Move && from != order.to => Ok(()),
-        Some(result) => finish(apply, volume, result.error.clone()),
+        Some(result) if result.error.is_empty() => finish(apply, volume, String::new()),
+        Some(result) => fail(apply, volume, &result.error),
         None => Ok(()),
     }
 }
@@ -307,6 +325,6 @@ pub(super) fn check_stalled(apply: &mut Apply<'_>, mut volume: Volume) -> Result
     let silent = frozen::volume::no_answer(if volume.is_outgoing() { order.to } else { volume.home });
     let why = trouble.unwrap_or(&silent);
     let error = frozen::volume::no_progress(MOVE_PATIENCE.as_secs(), why);
-    finish(apply, &mut volume, error)?;
+    fail(apply, &mut volume, &error)?;
     settle(apply, volume)
 }
