@@ -27,7 +27,7 @@ use cairn_worker::blobs::{BlobStore, no_space, pieces};
 use cairn_worker::downloads::fetch;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, FuturesUnordered};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::needed_blobs::{self, Needed};
 
@@ -147,7 +147,11 @@ impl FilesService {
                 let mut tries = 1;
                 loop {
                     match client.find(as_member(request.clone())).await {
-                        Err(status) if tries < FIND_TRIES && status.code() == tonic::Code::Unavailable => tries += 1,
+                        Err(status)
+                            if tries < FIND_TRIES && [Code::Unavailable, Code::Unknown].contains(&status.code()) =>
+                        {
+                            tries += 1
+                        }
                         answer => return answer,
                     }
                     io.clock.sleep(FIND_PAUSE).await;
@@ -160,7 +164,7 @@ impl FilesService {
         while holders <= servers / 2 {
             match answers.next().await {
                 Some((_, Ok(Ok(reply)))) => holders += usize::from(reply.get_ref().found),
-                Some((_, Ok(Err(status)))) if status.code() == tonic::Code::Unimplemented => servers -= 1,
+                Some((_, Ok(Err(status)))) if status.code() == Code::Unimplemented => servers -= 1,
                 Some((address, Ok(Err(status)))) => causes.push(format!("{address}: {}", status.message())),
                 Some((address, Err(_))) => causes.push(format!("{address}: no answer within {patience:?}")),
                 None => return Ok(Err(format!("only {holders} of {servers} servers have it ({})", causes.join("; ")))),
@@ -216,7 +220,7 @@ impl FilesService {
                 let (id, name) = (member.id, file.name);
                 let text =
                     format!("not done: the leader is still copying {name:.200} of {user} from member {id}; try again");
-                return Err(not_done(tonic::Code::Unavailable, text));
+                return Err(not_done(Code::Unavailable, text));
             }
         }
         Ok(())
