@@ -254,9 +254,25 @@ async fn move_sharers(client: &Client, cluster: &Cluster, rng: &mut RngStream) -
     {
         return Ok(());
     }
+    let errors_before = cluster.world.ledger.volume_errors();
     move_volume(client, cluster, STORE, 0, rng).await?;
+    let patience = Patience::begin(SETTLED_MAX);
+    while client
+        .list_volumes()
+        .await?
+        .volumes
+        .iter()
+        .any(|it| [STORE, FILES].contains(&&*it.job) && !it.orders.is_empty())
+    {
+        patience.pause("the moves of the sharers do not end").await?;
+    }
     let target = healthy_on(client, STORE).await?;
-    if healthy_on(client, FILES).await? != target || healthy_on(client, SIDECAR).await? != target {
+    let is_together = healthy_on(client, FILES).await? == target;
+    // A first error may fail one move, and a second the return of the other volume.
+    if !is_together && cluster.world.ledger.volume_errors() >= errors_before + 2 {
+        return move_volume(client, cluster, FILES, target, rng).await.map_err(Into::into);
+    }
+    if !is_together || healthy_on(client, SIDECAR).await? != target {
         return Err("the sharers have not moved together".into());
     }
     Ok(())

@@ -37,20 +37,29 @@ impl Load for Restores {
         if !run.cluster.plan.has_backups() && !run.rng("has a restore").chance(RESTORES_PERMILLE) {
             return Ok(());
         }
-        let (hosts, drill) = start(&run.cluster.world);
+        let (hosts, drill) = start(&run.cluster.world, !run.cluster.plan.is_undisturbed());
         run.cluster.drill_under_brief_faults(&hosts, run.ask(drill)).await
     }
 }
 
-fn start(world: &Arc<World>) -> (Vec<Arc<Host>>, madsim::task::JoinHandle<Result<(), String>>) {
+fn start(world: &Arc<World>, has_faults: bool) -> (Vec<Arc<Host>>, madsim::task::JoinHandle<Result<(), String>>) {
     let ledger = Arc::<Ledger>::default();
     let [old, new] = [(); 2].map(|()| world.host_with(ledger.clone()));
     let workers = [(); WORKERS].map(|()| world.host_with(ledger.clone()));
     let (io, node) = world.host().boot();
     let [before, client] = [&old, &new].map(|server| Client::new(io.clone(), &[server.address(0)], PATIENCE));
     let hosts = Vec::from_iter([&old, &new].into_iter().chain(&workers).cloned());
-    let mut drill =
-        Drill { rng: world.rng.stream("restore"), world: world.clone(), ledger, old, new, workers, before, client };
+    let mut drill = Drill {
+        has_faults,
+        rng: world.rng.stream("restore"),
+        world: world.clone(),
+        ledger,
+        old,
+        new,
+        workers,
+        before,
+        client,
+    };
     let drill = node.spawn(async move {
         let result = drill.run().await.map_err(|why| format!("a restored cluster does not recover: {why}"));
         for violation in drill.ledger.violations.all() {
@@ -62,6 +71,7 @@ fn start(world: &Arc<World>) -> (Vec<Arc<Host>>, madsim::task::JoinHandle<Result
 }
 
 struct Drill {
+    has_faults: bool,
     rng: RngStream,
     world: Arc<World>,
     ledger: Arc<Ledger>,
@@ -92,14 +102,20 @@ fn without_volumes(name: &str, command: &str) -> JobSpec {
 
 /// Waits until the newest version of a service is healthy on so many workers that are online.
 async fn healthy_on(client: &Client, name: &str, workers: usize) -> Result<(), BoxError> {
+    healthy_within(client, name, workers, workers).await
+}
+
+/// Waits until the newest version of a service has so many healthy instances, on at least `workers` that are online.
+async fn healthy_within(client: &Client, name: &str, count: usize, workers: usize) -> Result<(), BoxError> {
     let patience = Patience::begin(PATIENCE);
     loop {
         let mut online = client.list_workers().await?;
         online.retain(|worker| worker.status() == WorkerStatus::Online);
         let reply = client.get_job(name).await?;
         let attempts = reply.instances.iter().filter(|it| publish::is_fit(it)).filter_map(task::current);
-        let hosts = BTreeSet::from_iter(attempts.map(|it| it.worker).filter(|id| online.iter().any(|it| it.id == *id)));
-        if hosts.len() == workers && reply.job.as_ref().is_some_and(|job| job.good_version == job.version) {
+        let hosts = Vec::from_iter(attempts.map(|it| it.worker).filter(|id| online.iter().any(|it| it.id == *id)));
+        let is_spread = hosts.len() >= count && BTreeSet::from_iter(&hosts).len() >= workers;
+        if is_spread && reply.job.as_ref().is_some_and(|job| job.good_version == job.version) {
             return Ok(());
         }
         patience
@@ -113,6 +129,11 @@ impl Drill {
         if !holds {
             self.world.ledger.violations.add("a restore does no harm", otherwise.to_owned());
         }
+    }
+
+    /// The workers over which so many instances must be spread. One that is a suspect at that moment gets none.
+    fn spread(&self, count: usize) -> usize {
+        if self.has_faults { count.saturating_sub(1) } else { count }
     }
 
     async fn run(&mut self) -> Result<(), BoxError> {
@@ -153,7 +174,7 @@ impl Drill {
             patience.pause("a worker does not return").await?;
         }
         self.client.put_job(bank("late", "1", None), None).await?;
-        healthy_on(&self.client, "web", WORKERS).await?;
+        healthy_within(&self.client, "web", WORKERS, self.spread(WORKERS)).await?;
         healthy_on(&self.client, "agent", WORKERS).await?;
         sleep(SETTLED).await;
         let started = |name: &str| self.ledger.bank().last_start(name).map(|start| (start.label, start.volume));
@@ -194,7 +215,7 @@ impl Drill {
         };
         for (spec, workers) in [(agent, WORKERS), (web, WORKERS), (db, 1)] {
             self.before.put_job(spec.clone(), None).await?;
-            healthy_on(&self.before, &spec.name, workers).await?;
+            healthy_within(&self.before, &spec.name, workers, self.spread(workers)).await?;
         }
         self.before
             .put_job(JobSpec { schedule: "* * * * *".into(), ..without_volumes("tick", "sim 10 0") }, None)
@@ -272,7 +293,7 @@ mod tests {
     fn a_restore_of_an_old_backup_does_no_harm() {
         let failure = |seed| {
             let outcome = world::run(world::Seed(seed), Trace::default(), |world| async move {
-                let result = super::start(&world).1.await.unwrap();
+                let result = super::start(&world, false).1.await.unwrap();
                 assert!(world.ledger.violations.all().is_empty(), "{:?}", world.ledger.violations.all());
                 result.unwrap();
             });

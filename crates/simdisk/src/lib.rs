@@ -513,6 +513,23 @@ mod tests {
     }
 
     #[test]
+    fn with_checksums_a_damaged_page_cannot_be_read_until_it_is_written() {
+        let disk = SimDisk::new("disk".into());
+        let file = disk.boot().open("f").unwrap();
+        // Recently written pages are spared.
+        for page in 0..4 {
+            file.write(page * PAGE as u64, &[1; PAGE]).unwrap();
+            file.sync_data().unwrap();
+        }
+        disk.add_checksums();
+        disk.rot(Damage::Flipped, Files::All, 1000, &mut Rng::from_seed([1; 32]).stream("t"));
+        assert_eq!(file.read(7, &mut [0]).unwrap_err().to_string(), UNREADABLE);
+        file.read(3 * PAGE as u64, &mut [0]).unwrap();
+        file.write(0, &[2; PAGE]).unwrap();
+        file.read(7, &mut [0]).unwrap();
+    }
+
+    #[test]
     fn a_file_that_was_never_named_may_be_gone() {
         let disk = SimDisk::new("disk".into());
         let file = disk.boot().open("f").unwrap();

@@ -122,7 +122,9 @@ impl Deploys {
         let always: GoesOn = Arc::new(|| true);
         let node =
             self.boot(cluster, Some((Defect::None, Duration::from_secs(2))), &always).await.expect("it keeps trying");
-        let patience = Patience::begin(SPREAD_MAX);
+        // A node whose connection has broken is passed over, and the pause doubles after each such move.
+        let patience =
+            Patience::begin(if cluster.plan.weather.reset_per_100k > 0 { 6 * SPREAD_MAX } else { SPREAD_MAX });
         while node.system.statistics().activations < share as u64 / 2 {
             patience.pause("actors do not spread to a new node").await?;
         }

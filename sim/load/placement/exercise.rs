@@ -17,6 +17,7 @@ use cairn_sdk::client::{Client, ClientError};
 use cairn_state::task;
 
 use super::{Submitter, gpus};
+use crate::cluster::Cluster;
 use crate::host::timer::sleep;
 use crate::load::services::specs::{GOOD, parts, service};
 use crate::oracle::jobs::Patience;
@@ -36,7 +37,7 @@ fn failed(error: ClientError) -> String {
 }
 
 /// Runs one of the exercises.
-pub(super) async fn run(submitter: &mut Submitter, mut rng: RngStream) -> Result<(), String> {
+pub(super) async fn run(submitter: &mut Submitter, cluster: &Cluster, mut rng: RngStream) -> Result<(), String> {
     // By then a lost worker is offline, and each other one has registered in the newest format.
     sleep(OUTAGE_PATIENCE).await;
     let mut workers = submitter.client.list_workers().await.map_err(failed)?;
@@ -44,7 +45,7 @@ pub(super) async fn run(submitter: &mut Submitter, mut rng: RngStream) -> Result
     let workers: Vec<u64> = workers.iter().map(|worker| worker.id).collect();
     match (rng.range(0, 5), &workers[..]) {
         (_, []) => Ok(()),
-        (0, [_, _, ..]) => rebalance(submitter, &workers).await,
+        (0, [_, _, ..]) => rebalance(submitter, cluster, &workers).await,
         (1, _) => starvation(submitter, *rng.pick(&workers)).await,
         (2, _) => required_neighbour(submitter, *rng.pick(&workers)).await,
         (3, _) => group_of_job(submitter, *rng.pick(&workers), rng.chance(500)).await,
@@ -190,7 +191,7 @@ async fn settled(client: &Client) -> Result<BTreeSet<u64>, String> {
 }
 
 /// Two instances that had to share a worker are apart after a rebalance.
-async fn rebalance(submitter: &mut Submitter, workers: &[u64]) -> Result<(), String> {
+async fn rebalance(submitter: &mut Submitter, cluster: &Cluster, workers: &[u64]) -> Result<(), String> {
     let (client, mut blockers) = (submitter.client.clone(), Vec::new());
     for worker in &workers[1..] {
         blockers.push(submitter.submit_to(*worker, GPUS, 0, LONG).await?);
@@ -204,9 +205,12 @@ async fn rebalance(submitter: &mut Submitter, workers: &[u64]) -> Result<(), Str
     for id in &blockers {
         reaches(&client, *id, TaskPhase::Stopped).await?;
     }
+    // No instance moves to a worker that is a suspect at that moment.
+    let mut may_stay = cluster.may_flicker();
     client.control_job(SERVICE, Verb::Rebalance).await.map_err(failed)?;
     let after = settled(&client).await?;
-    if (before.len(), after.len()) != (1, 2) {
+    may_stay |= cluster.may_flicker();
+    if before.len() != 1 || after.len() != 2 && !may_stay {
         return Err(format!("a rebalance has moved two instances from the workers {before:?} to {after:?}"));
     }
     client.stop_job(SERVICE, true).await.map(drop).map_err(failed)

@@ -72,13 +72,13 @@ impl Load for Placement {
         if !run.cluster.plan.has_placement {
             return Ok(());
         }
-        let ((client, node), watch) = (run.client(EXERCISE_TIMEOUT), run.cluster.watch.clone());
+        let ((client, node), cluster) = (run.client(EXERCISE_TIMEOUT), run.cluster.clone());
         let (mut submitter, rng) = (Submitter::new(run, client, EXERCISER), run.rng("exercises of placement"));
         let checked = async move {
             end_all(&submitter.client).await?;
-            exercise::run(&mut submitter, rng).await?;
+            exercise::run(&mut submitter, &cluster, rng).await?;
             let tasks = outcomes::all(&submitter.client).await.map_err(|error| error.to_string())?;
-            placement::check(&tasks, &watch.violations);
+            placement::check(&tasks, &cluster.watch.violations);
             Ok(())
         };
         run.ask(node.spawn(checked)).await

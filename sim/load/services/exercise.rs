@@ -568,8 +568,11 @@ impl Exercises {
             sleep(SLOW_START).await;
         }
         let after = [self.answers(MANY).await?, self.answers(DB).await?, self.answers(PROXY).await?];
-        let is_well =
-            if exercise == Exercise::NodeRestart { before == after } else { before[0].len() == after[0].len() };
+        let is_well = if exercise == Exercise::NodeRestart {
+            before.iter().map(|it| tokens(it)).eq(after.iter().map(|it| tokens(it)))
+        } else {
+            before[0].len() == after[0].len()
+        };
         self.expect(is_well, "a stopped worker costs only what was on it", || format!("{before:?} became {after:?}"));
         back.await.map_err(|_| "the fault has died".to_owned())?;
         sleep(STALE_MAX).await;

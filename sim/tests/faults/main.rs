@@ -333,6 +333,41 @@ fn a_narrow_link_takes_its_time_and_drops_messages_when_it_lags() {
 }
 
 #[test]
+fn on_a_narrow_link_without_loss_a_large_message_holds_up_its_stream_and_no_other() {
+    simulate(|world| async move {
+        world.network.set_weather(Weather { bytes_per_ms: 1_000, ..WINDY });
+        let Talk { server, arrived, io, sender, .. } = talk(&world, MESSAGES).await;
+        sender.send(number(0, 1_000_000)).await.unwrap();
+        sender.send(number(1, 8)).await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+        let (is_answered, took) = ask(&io, &at(&server), BYTES).await;
+        assert!(is_answered && took < Duration::from_millis(200), "another call took {took:?}");
+        sleep(Duration::from_secs(2)).await;
+        let (at, last) = arrived.lock().unwrap().last().cloned().unwrap();
+        assert!(number_of(&last) == Some(1) && at >= Duration::from_secs(1), "the small message came at {at:?}");
+    });
+}
+
+#[test]
+fn the_calls_of_some_methods_break_after_their_effect() {
+    let broken_calls = |seed| {
+        let body = |world: Arc<World>| async move {
+            let Talk { server, io, .. } = talk(&world, BYTES).await;
+            world.network.set_weather(Weather { reset_per_100k: 1, ..Weather::CALM });
+            let mut broken = 0;
+            for _ in 0..100 {
+                broken += u64::from(!ask(&io, &at(&server), COMMANDS).await.0);
+            }
+            assert_eq!(mark::take().get("a call broke just after its effect").copied().unwrap_or(0), broken);
+            broken
+        };
+        run(Seed(seed), Trace::default(), body).unwrap()
+    };
+    let counts = Vec::from_iter((0..20).map(broken_calls));
+    assert!(counts.contains(&0) && counts.iter().any(|count| (5..30).contains(count)), "{counts:?}");
+}
+
+#[test]
 fn a_cut_works_one_way_and_holds_up_bytes_until_it_is_mended() {
     simulate(|world| async move {
         let (server, client) = (world.host(), world.host());
