@@ -46,6 +46,15 @@ const LEAD_UP = 20;
 
 // ---- Reading the run
 
+/**
+ * Shortens a command from the log, as Rust prints it: without the fields that are empty, and with its name once.
+ * @param {string} text
+ */
+function tidy(text) {
+  if (!text.startsWith("log: ")) return text;
+  return text.replace(/\b\w+: (\[\]|None|0|false|"")(, | (?=}))/g, "").replace(/(\w+)\(\1 (.*)\)$/, "$1 $2");
+}
+
 /** The spans of all columns, by time. */
 function readItems() {
   /** @type {Item[]} */
@@ -60,7 +69,7 @@ function readItems() {
       continue;
     }
     const [column, subject, ...rest] = key.includes("\t") ? key.split("\t") : ["Faults", key, key];
-    const item = { column, subject, text: rest.join("\t"), from: at, to: RUN.ends, track: 0 };
+    const item = { column, subject, text: tidy(rest.join("\t")), from: at, to: RUN.ends, track: 0 };
     open.set(key, [...(open.get(key) ?? []), item]);
     items.push(item);
   }
@@ -271,7 +280,7 @@ function draw() {
   pen.textAlign = "center";
   RUN.hosts.forEach(({ host, ids }, lane) => {
     pen.fillText(`host ${host}`, middle(lane), 14, laneWidth - 2);
-    pen.fillText(`member ${ids.join(", ") || "–"}`, middle(lane), 28, laneWidth - 2);
+    pen.fillText(`member ${[...new Set(ids)].join(", ") || "–"}`, middle(lane), 28, laneWidth - 2);
   });
   columns.forEach(({ name }, index) => pen.fillText(name.toLowerCase(), left(index) + columnWidth / 2, 20));
   const names = columns.map(({ name }) => name.toLowerCase()).join(", ");
