@@ -15,7 +15,7 @@ use crate::plan::fault::{Fault, Links, Place};
 const FAIR_LOSS_PERMILLE: u64 = 50;
 const FAIR_DELAY_MAX: Duration = Duration::from_millis(50);
 /// A link in fair weather carries at least 10 Mbit/s.
-pub(crate) const FAIR_BYTES_PER_MS: u64 = 1_250;
+const FAIR_BYTES_PER_MS: u64 = 1_250;
 
 /// What a disturbance affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -110,11 +110,14 @@ pub(crate) fn is_fair(weather: Weather, flow: Flow) -> bool {
     is_near && weather.stall_permille == 0 && weather.lose_permille < FAIR_LOSS_PERMILLE && is_wide && keeps_up
 }
 
-/// Each disturbance of a run, with its end; `None` while it lasts.
-#[derive(Clone, Default)]
-pub(crate) struct Disturbances(Arc<Mutex<Vec<(Scope, Option<Duration>)>>>);
+/// A disturbance, and its end; `None` while it lasts.
+type Disturbance = (Scope, Option<Duration>);
 
-/// A disturbance that lasts until it is ended.
+/// The disturbances of a run.
+#[derive(Clone, Default)]
+pub(crate) struct Disturbances(Arc<Mutex<Vec<Disturbance>>>);
+
+/// A disturbance that lasts until it is ended. If this is dropped, it lasts until the cluster is healed.
 #[must_use]
 pub(crate) struct Ongoing(Disturbances, usize);
 
