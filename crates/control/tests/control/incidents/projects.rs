@@ -112,7 +112,7 @@ fn linked_volumes_stay_together_if_the_move_of_one_fails() {
     it.cluster.send(vec![Command::ReportVolumes(v1::ReportVolumes { worker, volumes, ..Default::default() })]);
     it.wait(60_000);
     assert_eq!((it.volume(0).home, it.volume(1).home, it.sides()), (home, home, vec![(1, home); 2]));
-    assert!(it.volume(0).finished.iter().any(|order| order.error.ends_with("has failed: no storage space")));
+    assert!(it.volume(0).finished.iter().any(|order| order.error == "no storage space"));
 }
 
 #[test]

@@ -239,9 +239,8 @@ fn fail(apply: &mut Apply<'_>, volume: &mut Volume, error: &str) -> Result<(), F
     if verb != Verb::Move || !apply.has(format::LINKED_FAILURES) {
         return Ok(());
     }
-    let why = frozen::volume::linked_move_failed(volume.owner(), error);
     for mut other in Group::of(&apply.rows, volume)?.volumes.into_iter().skip(1) {
-        if cancel_moves(apply, &mut other, |order| order.id == id, &why)? {
+        if cancel_moves(apply, &mut other, |order| order.id == id, error)? {
             settle(apply, other)?;
         }
     }

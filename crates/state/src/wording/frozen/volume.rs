@@ -119,10 +119,6 @@ pub(crate) fn no_move(home: impl Display) -> String {
     format!("no move is under way; its volume is on worker {home}")
 }
 
-pub(crate) fn linked_move_failed(owner: impl Display, why: impl Display) -> String {
-    format!("it moves with the volume of {owner}, whose move has failed: {why}")
-}
-
 pub(crate) fn no_progress(seconds: impl Display, why: impl Display) -> String {
     format!("no progress for {seconds} s: {why}")
 }
