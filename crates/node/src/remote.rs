@@ -46,8 +46,8 @@ const REVOKED: &str = "the servers refuse this worker's credential; restart it w
     last (cairn token create --worker, with --certificate if it has no TLS files), after `cairn reset` if it was removed";
 /// How long a worker stays with a server that lacks a sealing key. All may lack it, and the lease must be renewed.
 const KEYLESS_PATIENCE: Duration = Duration::from_secs(10);
-/// Logs one warning per this many consecutive stream failures.
-const WARN_EVERY: u32 = 32;
+/// Logs one warning per this many consecutive stream failures. It is a prime, so that each server's reason has its turn.
+const WARN_EVERY: u32 = 31;
 
 /// The cluster's state as seen by a worker that has no replica.
 pub struct Remote {

@@ -29,6 +29,10 @@ const REPORT_BYTES_MAX: u64 = 64;
 /// The pause before that report is sent again. A cluster before format 9 refuses it until it is upgraded.
 const REPORT_PAUSE: Duration = Duration::from_secs(10);
 
+/// How often a starting worker asks silent servers for their cluster. It decides only at its start, so one lost call or a
+/// short pause must not decide for it.
+const CLUSTER_QUERIES: u32 = 8;
+
 /// The bits of a cluster's id that its restores inherit, and those that count them.
 const LINEAGE: u64 = 0xffff_ffff_0000_0000;
 const RESTORES_SHIFT: u32 = 24;
@@ -49,8 +53,17 @@ pub(crate) fn replaces(new: ClusterId, old: ClusterId) -> bool {
 /// Whether a worker's cluster has given way to a restored one: a seed belongs to that, and no known server to the old.
 /// If so, it returns whether the restored one is held.
 pub(crate) async fn replacement(io: &Io, own: ClusterId, seeds: &[Address], servers: &[Address]) -> Option<bool> {
-    // Unlike `Status`, this call needs no user.
-    let ask = async |addresses: &[Address]| join::heard(io, NodeId(0), &addresses.iter().cloned().collect()).await;
+    let ask = async |addresses: &[Address]| {
+        let addresses = addresses.iter().cloned().collect();
+        for _ in 0..CLUSTER_QUERIES {
+            // Unlike `Status`, this call needs no user.
+            let answers = join::heard(io, NodeId(0), &addresses).await;
+            if !answers.is_empty() {
+                return answers;
+            }
+        }
+        Default::default()
+    };
     let at_seeds = ask(seeds).await;
     let is_held = at_seeds.values().filter(|it| replaces(ClusterId(it.cluster_id), own)).map(|it| it.is_held).max()?;
     let is_alive = at_seeds.values().any(|it| it.cluster_id == own.0)
