@@ -163,11 +163,12 @@ impl Run {
         let began = self.time.elapsed();
         loop {
             let (audited, open) = self.cluster.audit.lock().unwrap().last.clone();
+            if audited > began + SETTLE_MIN && open.is_empty() {
+                return Ok(());
+            }
             // No audit runs while the leader's disk is rotten.
-            let is_audited = !self.cluster.members.iter().any(|member| member.is_rotten()) || audited > began;
-            if audited > began + SETTLE_MIN && open.is_empty()
-                || !is_audited && self.time.elapsed() > began + SETTLE_MIN
-            {
+            let audits_have_stopped = self.time.elapsed() > audited.max(began) + SETTLE_MIN;
+            if audits_have_stopped && self.cluster.members.iter().any(|member| member.is_rotten()) {
                 return Ok(());
             }
             self.check()?;

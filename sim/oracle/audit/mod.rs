@@ -61,6 +61,9 @@ enum Needs {
     AllMachines,
 }
 
+/// After a longer time without an audit, all doubts begin anew.
+const GAP_MAX: Duration = Duration::from_secs(3);
+
 /// The doubts that are open.
 #[derive(Default)]
 pub(crate) struct Audit {
@@ -123,7 +126,11 @@ impl Audit {
     }
 
     fn judge(&mut self, scene: &Scene<'_>, Doubts(doubts): Doubts) -> Result<(), Fault> {
-        let (before, now) = (std::mem::take(&mut self.since), scene.now);
+        let (mut before, now) = (std::mem::take(&mut self.since), scene.now);
+        // A doubt may have ended and come back while no audit ran.
+        if now - self.last.0 > GAP_MAX {
+            before.clear();
+        }
         let (mut problems, mut open) = (None, Vec::new());
         for Doubt { promise, what, patience, needs, unless_listed } in doubts {
             let since = before.get(&what).copied().unwrap_or(now);
