@@ -123,7 +123,8 @@ fn attempt_status(scene: &Scene<'_>, task: &Task, attempt: &Attempt, doubts: &mu
     if task.phase() != TaskPhase::Running {
         doubts.raise(ATTEMPTS, Needs::Machine(place), PROMPT, format!("{name} runs unreported"));
     } else if let Some(instance) = &task.instance {
-        if instance.silent || instance.is_withheld {
+        // Only an instance that could serve has an address to withhold.
+        if instance.silent || cairn_state::publish::is_withheld(task) {
             doubts.raise(ATTEMPTS, Needs::Machine(place), SOON, format!("{name} counts as unreachable"));
         }
         health(scene, (task, instance), &process, &name, Needs::Machine(place), doubts);

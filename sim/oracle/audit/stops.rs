@@ -174,6 +174,14 @@ fn has_cause(scene: &Scene<'_>, task: &Task, instance: &Instance, process: &Proc
     let orders = watched.oracles.get::<Orders>();
     let was_ordered = orders.other >= from || orders.by_job.get(&job.name).is_some_and(|at| *at >= from);
     let was_disturbed = !scene.cluster.disturbances.since(from).is_empty();
+    // Broken connections can keep a worker silent until a stand-in starts. That gives way when the worker is heard again.
+    let is_original = |other: &Task| {
+        let stays = other.instance.as_ref().is_some_and(|it| it.place == instance.place && it.retired_ms == 0);
+        other.job == task.job && other.id < task.id && stays && !other.stop_wanted
+    };
+    if scene.cluster.may_flicker() && scene.assigned().any(|(other, _)| is_original(other)) {
+        return Ok(true);
+    }
     Ok(!is_current || is_rolling || depends_on_others || was_ordered || was_disturbed || process.fell_silent.is_some())
 }
 
