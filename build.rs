@@ -38,10 +38,11 @@ const STORED_AS_JSON: [&str; 23] = [
 ];
 
 /// Messages and oneofs that are released with `Eq` and `Hash`, and their parts. prost derives neither beside a repeated message.
-const HASHED: [&str; 33] = [
+const HASHED: [&str; 34] = [
     "Attempt",
     "AttemptProgress",
     "AttemptProgress.end",
+    "BackupSchedule",
     "BackupWork",
     "CallOutcome",
     "ChangeInstances",
