@@ -422,7 +422,8 @@ impl Cluster {
             if fail_stops::could_not_join(stop) && is_long_after_faults {
                 return false;
             }
-            fail_stops::is_excused(&self.plan, stop, |place| self.id(place)) || known::excuses("crash", &stop.why)
+            fail_stops::is_excused(&self.plan, stop, |place| self.id(place))
+                || known::excuses("crash", &fail_stops::report(stop))
         };
         self.world.timed_fail_stops().into_iter().find(|stop| !is_excused(stop)).map(|(_, stop)| stop)
     }

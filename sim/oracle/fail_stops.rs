@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
-use cairn_simdisk::{DISK_ERROR, Suffered};
+use cairn_simdisk::{DISK_ERROR, Suffered, UNREADABLE};
 
 use crate::host::network::HostId;
 use crate::host::world::FailStop;
 use crate::plan::Plan;
 use crate::plan::fault::{Fault, Place};
+use crate::record::mark;
+
+/// How redb refuses a call after an earlier one has failed.
+const AFTER_ERROR: &str = "Previous I/O error";
 
 /// How long a node tries to join, and a little for its last call.
 pub(crate) const JOIN_MAX: Duration = Duration::from_secs(70);
@@ -17,6 +21,14 @@ pub(crate) fn could_not_join(stop: &FailStop) -> bool {
     stop.why.contains("could not join the cluster within")
 }
 
+/// Why a node has stopped. After a failed read, redb refuses all calls without naming the cause, so this adds it.
+pub(crate) fn report(stop: &FailStop) -> String {
+    if stop.why.contains(AFTER_ERROR) && stop.suffered.rotten && mark::count("a block could not be read") > 0 {
+        return format!("{} (after a {UNREADABLE})", stop.why);
+    }
+    stop.why.clone()
+}
+
 /// Whether a disk fault or the plan explains a fail-stop. `host` maps a place to its host.
 pub fn is_excused(plan: &Plan, stop: &FailStop, host: impl Fn(Place) -> HostId) -> bool {
     let is_misled = |fault: &Fault| matches!(fault, Fault::WrongDisk { node, .. } if host(*node) == stop.host);
@@ -24,8 +36,7 @@ pub fn is_excused(plan: &Plan, stop: &FailStop, host: impl Fn(Place) -> HostId) 
     let old = (0..plan.nodes).any(|place| plan.old >> place & 1 == 1 && host(place) == stop.host);
     let Suffered { failed, off, full, rotten } = stop.suffered;
     let says = |text: &str| stop.why.contains(text);
-    // A read may have hit the error first; redb rejects all writes after that.
-    let after_error = says("Previous I/O error");
+    let after_error = says(AFTER_ERROR);
     full && says("no space left")
         || failed && (says(DISK_ERROR) || after_error)
         || off && (says("the disk is off") || after_error)

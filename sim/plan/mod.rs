@@ -267,9 +267,10 @@ impl Plan {
     }
 
     /// Whether the cluster gets over a server's fault as soon as with the default settings. Elections may be slower,
-    /// and a tiny log may need a snapshot, which takes long in tiny chunks.
+    /// a tiny log may need a snapshot, which takes long in tiny chunks, and a restart may apply its log entry by entry.
     pub(crate) fn recovers_as_usual(&self) -> bool {
-        self.election_timeout_max() <= ELECTION_TIMEOUT && self.catches_up_as_usual()
+        let applies_in_batches = limits::small("ANSWERS_BYTES_MAX").is_none();
+        self.election_timeout_max() <= ELECTION_TIMEOUT && self.catches_up_as_usual() && applies_in_batches
     }
 
     pub(crate) fn catches_up_as_usual(&self) -> bool {
