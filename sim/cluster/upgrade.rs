@@ -21,11 +21,22 @@ impl Cluster {
     /// The newest format that a member supports if it starts now. A new node that is too old tries to join once, is
     /// refused, and is then upgraded. An existing member is never started with a version that is too old.
     pub(super) fn newest_format(&self, member: &Member) -> u32 {
+        self.check_not_left_behind(member);
         let behind = self.watch.state().oracles.get::<Formats>().now() > self.plan.old_format;
         let old = member.old.load(Ordering::Relaxed);
         member.old.store(old && !behind, Ordering::Relaxed);
         let is_member = member.founded.load(Ordering::Relaxed);
         if old && !(behind && is_member) { self.plan.old_format } else { format::NEWEST }
+    }
+
+    /// The cluster must keep its format for a server of the older version, even while that server is down.
+    fn check_not_left_behind(&self, member: &Member) {
+        let Some(id) = member.id().filter(|_| member.old.load(Ordering::Relaxed)) else { return };
+        let format = self.plan.old_format;
+        if self.watch.state().oracles.get::<Formats>().was_left_with(format, id.0) {
+            let what = format!("server {id} supports formats up to {format}, and the cluster has begun a newer one");
+            self.watch.violations.add("a format is begun by all", what);
+        }
     }
 
     /// Stops a member gracefully, and restarts it with another version. A downgrade (`back`) needs another old member,
@@ -46,6 +57,7 @@ impl Cluster {
         let back = back && self.is_another_older(place);
         sometimes!(back, "a member went back to an older version");
         member.host.down(Down::Kill);
+        self.check_not_left_behind(member);
         member.old.store(back, Ordering::Relaxed);
         self.boot(place);
         if back {

@@ -84,12 +84,12 @@ const WALL_SPREAD_MS: u64 = 120_000;
 
 thread_local! {
     /// Each run has a thread of its own.
-    static HAD_WRONG_DATE: Cell<bool> = const { Cell::new(false) };
+    static WRONG_DATES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Whether some wall clock of this run was stepped by more than the clocks differ anyway.
-pub(crate) fn had_wrong_date() -> bool {
-    HAD_WRONG_DATE.get()
+/// How often a wall clock of this run was stepped by more than the clocks differ anyway.
+pub(crate) fn wrong_dates() -> u64 {
+    WRONG_DATES.get()
 }
 
 impl SimClock {
@@ -112,7 +112,7 @@ impl SimClock {
     /// Steps the wall time forward, or back if `millis` is negative. Monotonic time is unaffected.
     pub fn step_wall(&self, millis: i64) {
         if millis.unsigned_abs() > WALL_SPREAD_MS {
-            HAD_WRONG_DATE.set(true);
+            WRONG_DATES.set(WRONG_DATES.get() + 1);
         }
         self.0.wall_ms.fetch_add(millis.cast_unsigned(), Ordering::Relaxed);
     }

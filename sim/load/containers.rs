@@ -200,8 +200,9 @@ async fn exercise(client: &Client, cluster: &Cluster, rng: &mut RngStream) -> Re
     }
     remove(client, &[STORE, SIDECAR, FILES]).await?;
     // Addresses that are held for removed workers may leave too few.
-    if client.list_networks().await?.iter().any(|it| it.name() == NETWORK && it.free_count().is_ok_and(|free| free < 5))
-    {
+    let networks = client.list_networks().await?;
+    let is_crowded = networks.iter().any(|it| it.name() == NETWORK && it.free_count().is_ok_and(|free| free < 5));
+    if is_crowded && !cluster.condemned().is_empty() {
         remove(client, &[FRONT]).await?;
         client.delete_network(NETWORK).await?;
     }

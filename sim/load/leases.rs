@@ -207,7 +207,7 @@ impl Holder<'_> {
         let from = (self.elapsed)();
         let granted = self.protocol.grant(LeaseGrantRequest { id: 0, ttl: ttl.cast_signed() }).await.ok()?;
         let lease = LeaseId(granted.id);
-        self.note(from, What::Lasts(lease, Duration::from_secs(granted.ttl.cast_unsigned())));
+        self.note(from, What::Lasts(lease, Duration::from_secs(ttl.max(granted.ttl.cast_unsigned()))));
         Some(lease)
     }
 

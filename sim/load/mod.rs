@@ -59,6 +59,9 @@ pub trait Load: Any + Send + Sync {
     /// Starts the clients, each on its own host, when faults begin.
     fn start(self: Arc<Self>, run: &Run) {}
 
+    /// Reports the violations that its clients have noted during the faults. A run that has lost too much ends after this.
+    fn attacked(&self, run: &Run) {}
+
     /// Waits for the progress that clients must make once the cluster serves again, possibly with only a quorum.
     async fn served(&self, run: &Run) -> Result<(), Verdict> {
         Ok(())
@@ -100,7 +103,7 @@ impl Loads {
             Arc::new(placement::Placement),
             Arc::<jobs::Jobs>::default(),
             Arc::<tasks::Submissions>::default(),
-            Arc::new(team::Team),
+            Arc::<team::Team>::default(),
             Arc::<http::Pipelines>::default(),
             Arc::new(applies::Applies),
             Arc::new(readers::Readers),

@@ -2,6 +2,7 @@
 //! Workers exchange join tokens for credentials. `oracle/teams` says what must be true.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -29,7 +30,11 @@ const SUBMITTER: u64 = 400;
 /// The most tasks that a run submits.
 const TASKS_MAX: u64 = 24;
 
-pub(super) struct Team;
+#[derive(Default)]
+pub(super) struct Team {
+    /// The cluster may be too old or too broken for the namespace until it is healed.
+    has_namespace: AtomicBool,
+}
 
 #[async_trait(?Send)]
 impl Load for Team {
@@ -51,9 +56,12 @@ impl Load for Team {
         let submissions = run.loads.get::<Submissions>().clone();
         let mut member = Member { io, root, cluster: run.cluster.clone(), submissions, rng: run.rng(TEAM), number: 0 };
         run.background.start(&node, |goes_on| async move {
-            while goes_on()
-                && set_up(&member.root, TEAM, Some(Quota { instances: Some(QUOTA), ..Quota::default() })).await.is_err()
-            {
+            while goes_on() {
+                if set_up(&member.root, TEAM, Some(Quota { instances: Some(QUOTA), ..Quota::default() })).await.is_ok()
+                {
+                    self.has_namespace.store(true, Ordering::Relaxed);
+                    break;
+                }
                 member.pause(2_000).await;
             }
             while goes_on() {
@@ -64,16 +72,13 @@ impl Load for Team {
     }
 
     async fn healed(&self, run: &Run) -> Result<(), Verdict> {
-        if !run.cluster.plan.has_team {
+        if !self.has_namespace.load(Ordering::Relaxed) {
             return Ok(());
         }
         let ((root, node), watch) = (run.client(RECOVERY_MAX), run.cluster.watch.clone());
         let checked = async move {
-            match teams::check_audit(&root, &watch.violations).await {
-                // The cluster was too old for the namespace until it healed.
-                Ok(()) | Err(ClientError::Rejected(Reject::NotFound(_))) => Ok(()),
-                Err(error) => Err(format!("the audit log cannot be read: {error}")),
-            }
+            let audited = teams::check_audit(&root, &watch.violations).await;
+            audited.map_err(|error| format!("the audit log cannot be read: {error}"))
         };
         run.ask(node.spawn(checked)).await
     }

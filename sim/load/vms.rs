@@ -185,8 +185,15 @@ impl User {
             Verb::PowerOff => {
                 let number = self.ledger.guests().order(self.vm, None);
                 let result = self.order(OrderVerb::PowerOff, VolumeOrder::default()).await;
-                // Even a failed one has cut the power.
-                result.inspect(|()| self.ledger.guests().answered(self.vm, number, true))
+                match &result {
+                    Err(ClientError::Rejected(Reject::NotFound(_))) => {
+                        self.ledger.guests().answered(self.vm, number, false)
+                    }
+                    // Even a failed one may have cut the power.
+                    Ok(()) | Err(ClientError::Rejected(_)) => self.ledger.guests().answered(self.vm, number, true),
+                    Err(_) => {}
+                }
+                result
             }
             Verb::Snapshot => {
                 self.snapshots += 1;

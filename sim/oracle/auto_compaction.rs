@@ -28,6 +28,8 @@ pub struct AutoCompaction {
     reached: Vec<(u64, Duration)>,
     /// The revision and time of each compaction.
     compactions: Vec<(u64, Duration)>,
+    /// The highest revision of any compaction, also of a client's.
+    compacted: u64,
 }
 
 impl AutoCompaction {
@@ -49,6 +51,11 @@ impl AutoCompaction {
         &self.compactions
     }
 
+    /// The highest revision up to which the history has been compacted, by Cairn or by a client.
+    pub(crate) fn compacted(&self) -> u64 {
+        self.compacted
+    }
+
     /// The newest revision that is known.
     pub fn newest(&self) -> u64 {
         self.reached.last().map_or(1, |(revision, _)| *revision)
@@ -58,11 +65,15 @@ impl AutoCompaction {
 impl Oracle for AutoCompaction {
     fn on_applied(&mut self, applied: &Applied<'_>, _: &mut dyn Disks, violations: &Violations) {
         let Applied { entry, outcome, at: now, .. } = *applied;
-        if self.keeps == History::All || entry.index <= self.last {
+        if entry.index <= self.last {
             return;
         }
         self.last = entry.index;
         for (revision, newest) in compactions(entry, outcome) {
+            self.compacted = self.compacted.max(revision);
+            if self.keeps == History::All {
+                continue;
+            }
             self.compactions.push((revision, now));
             if let Some(what) = self.too_early(revision, newest, now) {
                 violations.add(ORACLE, format!("{what} ({:?} is to be kept)", self.keeps));

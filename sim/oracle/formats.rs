@@ -18,11 +18,13 @@ pub struct Formats {
     now: u32,
     began: (ClusterTime, Duration),
     last: Index,
+    /// Each format that was begun, with the servers at that moment.
+    raises: Vec<(u32, Vec<u64>)>,
 }
 
 impl Default for Formats {
     fn default() -> Self {
-        Self { now: format::FIRST, began: (ClusterTime(0), Duration::ZERO), last: Index(0) }
+        Self { now: format::FIRST, began: (ClusterTime(0), Duration::ZERO), last: Index(0), raises: Vec::new() }
     }
 }
 
@@ -30,6 +32,11 @@ impl Formats {
     /// The current format.
     pub fn now(&self) -> u32 {
         self.now
+    }
+
+    /// Whether a member was a server when the cluster left `format` behind.
+    pub(crate) fn was_left_with(&self, format: u32, member: u64) -> bool {
+        self.raises.iter().find(|(to, _)| *to > format).is_some_and(|(_, servers)| servers.contains(&member))
     }
 
     /// When the cluster switched to the newest format, in cluster time and in simulation time; `None` if it has not.
@@ -69,6 +76,7 @@ impl Oracle for Formats {
             }
             if reply.format != self.now {
                 (self.now, self.began) = (reply.format, (*stamp, at));
+                self.raises.push((reply.format, servers.to_vec()));
             }
         }
     }

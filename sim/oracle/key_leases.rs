@@ -215,8 +215,8 @@ impl Oracle for KeyLeases {
                 continue;
             };
             match (command.kind, reply.kind) {
-                (Some(command::Kind::LeaseGrant(_)), Some(reply::Kind::LeaseGrant(granted))) => {
-                    let ttl = Duration::from_secs(granted.ttl.cast_unsigned());
+                (Some(command::Kind::LeaseGrant(asked)), Some(reply::Kind::LeaseGrant(granted))) => {
+                    let ttl = Duration::from_secs(granted.ttl.max(asked.ttl).cast_unsigned());
                     // A retried grant gets the cached reply, and does not renew the lease.
                     self.leases.entry(granted.id).or_insert((ttl, self.now));
                 }
@@ -236,6 +236,11 @@ impl Oracle for KeyLeases {
 }
 
 impl KeyLeases {
+    /// A lease's TTL, and the time of its last grant or renewal in the log.
+    pub(crate) fn last_renewal(&self, lease: i64) -> Option<(Duration, ClusterTime)> {
+        self.leases.get(&lease).copied()
+    }
+
     fn check_over(&self, lease: i64, violations: &Violations) {
         let Some((ttl, asked)) = self.leases.get(&lease) else { return };
         let (age, term_age) = (self.now.since(*asked), self.now.since(self.term_began));

@@ -141,6 +141,11 @@ impl Repositories<'_> {
         *self.lock().pardons.entry(place_of(address)).or_default() += 1;
     }
 
+    /// Such an order was refused.
+    pub(crate) fn withdraw_pardon(&self, address: &str) {
+        self.lock().pardons.entry(place_of(address)).and_modify(|open| *open = open.saturating_sub(1));
+    }
+
     /// Such an order has ended, or all of them have. It covers what is gone by now.
     pub(crate) fn end_pardon(&self, address: &str, are_all: bool) {
         let Inner { storage, stored, forgotten, pardons, .. } = &mut *self.lock();

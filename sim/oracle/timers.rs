@@ -58,9 +58,10 @@ impl Timers {
     }
 }
 
-/// How often the calendar has jumped back, as far as a wrong date explains that. Otherwise the product would excuse itself.
+/// How often the calendar has jumped back, as far as wrong dates explain that. Otherwise the product would excuse itself.
+/// The calendar may follow a wrong clock back, or come back from it.
 pub(crate) fn explained_jumps_back() -> u64 {
-    if clock::had_wrong_date() { mark::count("calendar time went back") } else { 0 }
+    mark::count("calendar time went back").min(2 * clock::wrong_dates())
 }
 
 /// A forward jump of the time that a majority of the voters' clocks have reached.

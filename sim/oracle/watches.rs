@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::auto_compaction::AutoCompaction;
 use super::{Evidence, Oracle, Violations};
 use crate::load::watchers::{Log, Told, Watchers};
 use crate::record::history::Record;
@@ -16,12 +17,14 @@ pub struct Watches;
 impl Oracle for Watches {
     fn at_end(&self, evidence: &Evidence<'_>, violations: &Violations) {
         let watchers = evidence.loads.get::<Watchers>();
-        check(&[watchers.logs(), watchers.shared_logs()].concat(), evidence.records, violations);
+        let compacted = evidence.oracles.get::<AutoCompaction>().compacted();
+        check(&[watchers.logs(), watchers.shared_logs()].concat(), evidence.records, compacted, violations);
     }
 }
 
-/// Checks the watchers' events against each other, and against the clients' history.
-fn check(logs: &[Log], records: &[Record], violations: &Violations) {
+/// Checks the watchers' events against each other, and against the clients' history. Only the history before the
+/// revision `compacted` may be missing.
+fn check(logs: &[Log], records: &[Record], compacted: u64, violations: &Violations) {
     let known = changes(records);
     let mut story: BTreeMap<(u64, u64), Option<u64>> = BTreeMap::new();
     for log in logs {
@@ -37,7 +40,7 @@ fn check(logs: &[Log], records: &[Record], violations: &Violations) {
     }
     let all: BTreeSet<(u64, u64)> = story.keys().chain(known.keys()).copied().collect();
     for log in logs {
-        if let Err(what) = check_log(log, &all) {
+        if let Err(what) = check_log(log, &all, compacted) {
             violations.add(ORACLE, what);
         }
     }
@@ -54,7 +57,10 @@ pub fn last_change(records: &[Record]) -> u64 {
     changes(records).last_key_value().map_or(0, |((revision, _), _)| *revision)
 }
 
-fn check_log(log: &Log, all: &BTreeSet<(u64, u64)>) -> Result<(), String> {
+fn check_log(log: &Log, all: &BTreeSet<(u64, u64)>, compacted: u64) -> Result<(), String> {
+    if let Some((_, upto)) = log.gaps.iter().find(|(_, upto)| *upto > compacted) {
+        return Err(format!("refused as compacted at {upto}, and the last compaction was at {compacted}"));
+    }
     let mut next = log.from;
     let mut keys: BTreeMap<u64, (Option<u64>, u64)> = BTreeMap::new();
     let mut gaps = log.gaps.iter().peekable();
@@ -84,7 +90,8 @@ fn check_log(log: &Log, all: &BTreeSet<(u64, u64)>) -> Result<(), String> {
             let known = keys.insert(*key, (*now, *revision));
             let expected = known.map(|(value, at)| value.map(|value| (value, at)));
             // The previous value is omitted if it has been compacted.
-            if expected.is_some_and(|expected| before.is_some() && *before != expected) {
+            let is_omitted = before.is_none() && *revision <= compacted;
+            if !is_omitted && expected.is_some_and(|expected| *before != expected) {
                 return Err(format!(
                     "{before:?} is said to be what {key} was before {revision}, but it was {expected:?}"
                 ));
@@ -104,8 +111,12 @@ mod tests {
     }
 
     fn holds(logs: &[Log]) -> bool {
+        holds_after_compaction(logs, 3)
+    }
+
+    fn holds_after_compaction(logs: &[Log], compacted: u64) -> bool {
         let violations = Violations::default();
-        check(logs, &[], &violations);
+        check(logs, &[], compacted, &violations);
         violations.all().is_empty()
     }
 
@@ -131,5 +142,13 @@ mod tests {
         assert!(holds(&[whole.clone(), log(&[&[&b, &c]], &[(0, 3)])]), "it came too late, and was told so");
         let refused = log(&[&[&a], &[&b, &c]], &[(1, 3)]);
         assert!(!holds(&[whole, refused]), "nothing was lost by it");
+    }
+
+    #[test]
+    fn only_a_compaction_excuses_a_gap_or_a_missing_previous_value() {
+        let [a, b] = [told(2, 0, Some(7), None), told(3, 0, Some(8), None)];
+        for logs in [[log(&[&[&b]], &[(0, 3)])], [log(&[&[&a], &[&b]], &[])]] {
+            assert!(holds_after_compaction(&logs, 3) && !holds_after_compaction(&logs, 2), "{logs:?}");
+        }
     }
 }

@@ -93,6 +93,13 @@ impl Ledger {
         self.0.lock().unwrap()
     }
 
+    /// Hands over the broken promises that handlers and steps have noted so far.
+    pub(crate) fn report(&self, violations: &Violations) {
+        for (promise, what) in std::mem::take(&mut self.seen().faults) {
+            violations.add(promise, what);
+        }
+    }
+
     /// Begins the life of a host.
     pub fn life(self: &Arc<Self>, max_steps: Option<usize>, poll_order: usize) -> Arc<Life> {
         let mut seen = self.seen();
@@ -281,9 +288,7 @@ impl Check<'_> {
             }
         }
         let runs = self.finish().await;
-        for (promise, what) in std::mem::take(&mut self.ledger.seen().faults) {
-            self.violations.add(promise, what);
-        }
+        self.ledger.report(self.violations);
         let mut runs = runs?;
         runs.retain(|run| run.workflow != CHORE);
         self.check_results(&runs);

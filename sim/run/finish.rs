@@ -133,8 +133,9 @@ impl Run {
         resumed.map_err(|left| Verdict::Liveness(format!("workers do not take tasks again: {left}")))?;
         let exercises = async {
             for load in self.loads.each() {
-                load.healed(self).await?;
-                self.check()?;
+                let exercised = load.healed(self).await;
+                // A violation takes precedence over a failed exercise, which it may have caused.
+                self.check().and(exercised)?;
             }
             Ok(())
         };

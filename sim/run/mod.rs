@@ -282,6 +282,7 @@ impl Run {
             load.clone().prepare(self).await;
         }
         let attacked = self.attack().await;
+        self.loads.each().for_each(|load| load.attacked(self));
         self.judge(|evidence, violations| {
             evidence.oracles.each().for_each(|oracle| oracle.after_load(evidence, violations));
         });

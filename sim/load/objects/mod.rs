@@ -31,7 +31,6 @@ use crate::host::timer::sleep;
 use crate::oracle::jobs::Patience;
 use crate::oracle::objects::Ledger;
 use crate::oracle::recovery::RECOVERY_MAX;
-use crate::oracle::timers::NOT_EARLY;
 use crate::oracle::workflows;
 use crate::run::{GoesOn, Run, Verdict};
 
@@ -285,6 +284,10 @@ impl Load for Objects {
         }
     }
 
+    fn attacked(&self, run: &Run) {
+        self.report(run);
+    }
+
     async fn healed(&self, run: &Run) -> Result<(), Verdict> {
         let Some(deployer) = self.deployer.get().cloned() else { return Ok(()) };
         let ((io, node), ledger, mut rng) = (run.caller(), self.ledger.clone(), run.rng("last deployment"));
@@ -296,7 +299,6 @@ impl Load for Objects {
         while self.drill.get().is_some_and(|drill| !drill.is_finished()) {
             patience.pause("a failing call cannot be paused, moved or killed").await.map_err(Verdict::Liveness)?;
         }
-        let watch = run.cluster.watch.clone();
         let check = async move {
             add_role(&client).await;
             deployer.deploy(&client, &mut rng).await.map_err(failed)?;
@@ -313,9 +315,15 @@ impl Load for Objects {
         };
         let verdict = run.ask(node.spawn(check)).await;
         self.lasting.lock().unwrap().drain(..).for_each(|task| task.abort());
-        let mut found = self.ledger.violations.all();
-        found.retain(|it| it.oracle != NOT_EARLY || run.cluster.plan.timers_hold());
-        found.iter().for_each(|it| watch.violations.add(it.oracle, it.what.clone()));
-        if found.is_empty() { verdict } else { Err(Verdict::Safety(found)) }
+        self.report(run);
+        verdict
+    }
+}
+
+impl Objects {
+    fn report(&self, run: &Run) {
+        for found in self.ledger.violations.all() {
+            run.cluster.watch.violations.add(found.oracle, found.what);
+        }
     }
 }

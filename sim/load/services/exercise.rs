@@ -274,7 +274,10 @@ impl Exercises {
                 return Ok(true);
             }
             if !is_here && volume.attempt == 0 {
-                self.ledger().served().may_be_deleted(&volume.name);
+                // The instance must find its data again, unless a fault has taken the volume's machine away.
+                if self.cluster.condemned().iter().any(|gone| gone.id.0 == volume.home) {
+                    self.ledger().served().may_be_deleted(&volume.name);
+                }
                 self.client.delete_volume(&volume.name, true).await?;
             }
         }

@@ -215,8 +215,12 @@ async fn perform(
             if gives_up {
                 repositories.begin_pardon(address);
             }
-            let id =
-                client.maintain_repository(MaintainRepository { owner, mode: mode.into(), forgets_missing }).await?;
+            let asked =
+                client.maintain_repository(MaintainRepository { owner, mode: mode.into(), forgets_missing }).await;
+            if gives_up && matches!(asked, Err(ClientError::Rejected(_))) {
+                repositories.withdraw_pardon(address);
+            }
+            let id = asked?;
             if gives_up && await_end(client, id).await.is_ok() {
                 repositories.end_pardon(address, false);
             }

@@ -345,6 +345,10 @@ impl Load for Workflows {
         });
     }
 
+    fn attacked(&self, run: &Run) {
+        self.ledger.report(&run.cluster.watch.violations);
+    }
+
     async fn healed(&self, run: &Run) -> Result<(), Verdict> {
         let Some(features) = self.features.get().copied() else { return Ok(()) };
         let (mut process, node) = self.process(run, features, "last host of workflows", false);

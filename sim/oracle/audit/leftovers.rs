@@ -1,18 +1,23 @@
-//! Nothing stays that is no longer needed: no hold, reserve, removed job or copy of a volume, and no task of a stopped job.
+//! Nothing stays that is no longer needed: no hold, reserve, removed job, copy of a volume or expired lease, and no task
+//! of a stopped job.
 
 use std::time::Duration;
 
+use cairn_model::error::Fault;
 use cairn_model::proto::v1::CopyRole;
 use cairn_model::proto::v1::hold::Cause;
+use cairn_model::time::ClusterTime;
+use cairn_state::lease;
 
-use super::{Doubts, Needs, SOON, Scene};
+use super::{Doubts, Needs, PROMPT, SOON, Scene};
+use crate::oracle::key_leases::KeyLeases;
 
 const NONE_LEFT: &str = "nothing is left over";
 
 /// The longest grace of a simulated program, which is a VM's, and the time to start its successor.
 const STOP_MAX: Duration = Duration::from_secs(75);
 
-pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts) {
+pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {
     let mut raise = |patience, what| _ = doubts.raise(NONE_LEFT, Needs::AllMachines, patience, what);
     for (job, _) in scene.jobs.values().filter(|(job, _)| job.stopped) {
         let mut tasks = scene.tasks.iter().filter(|task| task.job == job.name).peekable();
@@ -49,4 +54,18 @@ pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts) {
             raise(SOON, format!("the workers {:?} keep room for a move of {}", volume.reserves_on, volume.name));
         }
     }
+    leases(scene, doubts)
+}
+
+fn leases(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {
+    let watched = scene.cluster.watch.state();
+    for lease in lease::all(scene.head, scene.rows)?.leases {
+        let Some((ttl, renewed)) = watched.oracles.get::<KeyLeases>().last_renewal(lease.id) else { continue };
+        if ClusterTime(scene.head.cluster_time_ms) > renewed + ttl {
+            // A renewal that needed no write, or the grace of a new term, adds at most another TTL.
+            let what = format!("lease {} of {ttl:?} is still there, and was last renewed at {renewed:?}", lease.id);
+            doubts.raise(NONE_LEFT, Needs::Quorum, ttl + PROMPT, what);
+        }
+    }
+    Ok(())
 }

@@ -22,6 +22,7 @@ use std::time::Duration;
 use cairn_control::problems::Findings;
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, Token};
+use cairn_model::problems::Kind;
 use cairn_model::proto::v1::{Attempt, Head, Job, JobSpec, Task, Volume, Worker};
 use cairn_model::time::ClusterTime;
 use cairn_state::machine::StateReader;
@@ -118,7 +119,7 @@ impl Audit {
         statuses::audit(&scene, &mut doubts)?;
         stops::audit(&scene, &mut doubts, &mut self.judged)?;
         work::audit(&scene, &mut doubts)?;
-        leftovers::audit(&scene, &mut doubts);
+        leftovers::audit(&scene, &mut doubts)?;
         if std::mem::replace(&mut self.term, head.applied_term) != head.applied_term {
             statuses::check_election(&scene);
         }
@@ -141,7 +142,9 @@ impl Audit {
                     let time = ClusterTime(scene.head.cluster_time_ms);
                     problems = Some(Findings::of_state(scene.head, scene.rows, time)?.problems);
                 }
-                if problems.iter().flatten().any(|problem| problem.name == name) {
+                // A job's trouble with its backups says nothing about its instances.
+                let is_of_backups = |kind| matches!(kind, Kind::VolumeBackup | Kind::BackupRepository);
+                if problems.iter().flatten().any(|problem| problem.name == name && !is_of_backups(problem.kind)) {
                     continue;
                 }
             }

@@ -11,7 +11,7 @@ use cairn_model::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{Attempt, Command, Instance, Task};
-use cairn_state::job;
+use cairn_state::{job, task};
 use prost::Message as _;
 
 use super::{Doubts, Needs, PROMPT, SOON, Scene, title};
@@ -169,7 +169,13 @@ fn has_cause(scene: &Scene<'_>, task: &Task, instance: &Instance, process: &Proc
     let has_fixed_port = options.ports.iter().any(|port| port.number > 0);
     let depends_on_others =
         !options.templates.is_empty() || !options.volumes_of.is_empty() || task.preempted_by > 0 || has_fixed_port;
-    let from = process.launched.saturating_sub(AFTERMATH);
+    // An instance may wait for its turn in a restart, a drain or a move. Every other cause must be recent.
+    let worker = task::current(task).and_then(|attempt| scene.workers.iter().find(|it| it.id == attempt.worker));
+    let may_have_waited = instance.restart_wanted
+        || worker.is_some_and(|worker| worker.drain_wanted)
+        || scene.volumes.iter().any(|volume| !volume.orders.is_empty());
+    let since = if may_have_waited { process.launched } else { process.stop_ordered.unwrap_or(scene.now) };
+    let from = since.saturating_sub(AFTERMATH);
     let watched = scene.cluster.watch.state();
     let orders = watched.oracles.get::<Orders>();
     let was_ordered = orders.other >= from || orders.by_job.get(&job.name).is_some_and(|at| *at >= from);

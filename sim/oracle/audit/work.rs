@@ -114,7 +114,7 @@ fn of_service(
         doubts.raise(GOES_ON, Needs::Quorum, patience + start_period, what).unless_listed = Some(job.name.clone());
     };
     if healthy.len() < service.count as usize {
-        raise(SHORTFALL_MAX, format!("{name} has {} of {} instances", healthy.len(), service.count));
+        raise(SHORTFALL_MAX, format!("{name} has fewer than {} healthy instances", service.count));
     }
     let update = service.update.clone().unwrap_or_default();
     let awaits_operator = job.paused || update.canary > 0 && job.rollout.as_ref().is_none_or(|it| !it.is_promoted);
