@@ -41,6 +41,10 @@ use tokio::sync::{Notify, mpsc};
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
+use self::rotation::{Rotation, other_seeds};
+
+mod rotation;
+
 /// The error of a worker whose credential was revoked or predates a restore.
 const REVOKED: &str = "the servers refuse this worker's credential; restart it with a join token that is newer than its \
     last (cairn token create --worker, with --certificate if it has no TLS files), after `cairn reset` if it was removed";
@@ -244,15 +248,11 @@ impl Remote {
     pub async fn run(self: Arc<Self>) {
         let mut jitter = self.io.rng.stream("watch");
         // A random start spreads workers over the servers.
-        let mut turn = jitter.range(0, u64::from(u16::MAX)) as usize;
+        let mut rotation = Rotation::starting_at(jitter.range(0, u64::from(u16::MAX)) as usize);
         let mut backoff = Backoff::new(RECONNECT_PAUSE_MIN, WATCH_PERIOD);
         let mut failures = 0u32;
         loop {
-            let server = {
-                let known = self.lock();
-                let all = candidates(&known.servers, &self.seeds);
-                all[turn % all.len()].clone()
-            };
+            let server = rotation.next(&self.lock().servers, &self.seeds);
             let looks_before = self.lock().answered;
             let status = self.watch(&server).await;
             let removed = status.metadata().contains_key(REMOVED);
@@ -275,6 +275,7 @@ impl Remote {
             }
             if served {
                 backoff.reset();
+                rotation.begin_round();
                 failures = 0;
             }
             if is_news || failures.is_multiple_of(WARN_EVERY) {
@@ -282,7 +283,6 @@ impl Remote {
                 tracing::warn!(%server, why, "assignment stream ended; trying the next server");
             }
             failures = failures.wrapping_add(1);
-            turn += 1;
             self.io.clock.sleep(backoff.fail_with_jitter(&mut jitter)).await;
         }
     }
@@ -436,14 +436,11 @@ fn late() -> Status {
     Status::unavailable(format!("no confirmed assignment update within {WATCH_PATIENCE:?}"))
 }
 
-/// A client for the commands of a worker.
-/// Each address once, because trying a dead server twice would use up the lease.
-fn candidates(servers: &[Address], seeds: &[Address]) -> Vec<Address> {
-    servers.iter().chain(seeds.iter().filter(|seed| !servers.contains(seed))).cloned().collect()
-}
-
+/// A client for the commands of a worker. It has each address once, because trying a dead server twice would use up
+/// the lease.
 fn client(io: &Io, servers: &[Address], seeds: &[Address]) -> Client {
-    Client::new(io.clone(), &candidates(servers, seeds), REQUEST_TIMEOUT).with_attempt_timeout(WORKER_ATTEMPT)
+    let all: Vec<Address> = servers.iter().chain(other_seeds(servers, seeds)).cloned().collect();
+    Client::new(io.clone(), &all, REQUEST_TIMEOUT).with_attempt_timeout(WORKER_ATTEMPT)
 }
 
 /// A poll sent on the stream, which asks for a confirmed view.
