@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_model::io::RngStream;
+use cairn_model::limits::FRAME_MESSAGES_MAX;
 use cairn_raft::core::Flow;
 use futures_util::future::join;
 use madsim::time::TimeHandle;
@@ -98,8 +99,16 @@ impl Cluster {
         let Weather { delay_min, delay_max, lose_permille, repeat_permille, corrupt_per_100k, reset_per_100k, .. } =
             self.plan.weather;
         let lose_permille = if self.plan.catches_up_as_usual() { lose_permille.min(20) } else { 0 };
-        let weather = Weather { lose_permille, repeat_permille, corrupt_per_100k, reset_per_100k, ..Weather::CALM };
-        if self.plan.flow == Flow::default() { Weather { delay_min, delay_max, ..weather } } else { weather }
+        let mut weather = Weather { lose_permille, repeat_permille, ..Weather::CALM };
+        if self.plan.flow == Flow::default() {
+            (weather.delay_min, weather.delay_max) = (delay_min, delay_max);
+        }
+        // With tiny messages in tiny frames, a member needs so many frames to catch up that each of its streams would break.
+        let has_tiny_messages = self.plan.flow.append_bytes < Flow::default().append_bytes;
+        if !has_tiny_messages || cairn_model::limit!(FRAME_MESSAGES_MAX) == FRAME_MESSAGES_MAX {
+            (weather.corrupt_per_100k, weather.reset_per_100k) = (corrupt_per_100k, reset_per_100k);
+        }
+        weather
     }
 
     /// The brief form of a fault, if it has one.

@@ -268,7 +268,7 @@ async fn await_connected(client: &Client, cluster: &Cluster, users: &mut [User])
     let settled = Patience::begin(SETTLED_MAX);
     let mut connected = None;
     loop {
-        match running_guests(client, users).await.map_err(|why| why.to_string()) {
+        match running_guests(client, cluster, users).await.map_err(|why| why.to_string()) {
             Ok(guests) => {
                 let Err(why) = deliver_all(cluster, &guests) else { return Ok(()) };
                 let patience = connected.get_or_insert_with(|| Patience::begin(CONNECTED_MAX));
@@ -288,7 +288,11 @@ fn deliver_all(cluster: &Cluster, guests: &[(NetworkId, Ipv4Addr)]) -> Result<()
 }
 
 /// The addresses of the running guests, as DNS has them. Fails while one that could run does not.
-async fn running_guests(client: &Client, users: &mut [User]) -> Result<Vec<(NetworkId, Ipv4Addr)>, BoxError> {
+async fn running_guests(
+    client: &Client,
+    cluster: &Cluster,
+    users: &mut [User],
+) -> Result<Vec<(NetworkId, Ipv4Addr)>, BoxError> {
     let mut running = Vec::new();
     for user in users {
         let name = user.vm;
@@ -304,11 +308,11 @@ async fn running_guests(client: &Client, users: &mut [User]) -> Result<Vec<(Netw
                 user.perform(vms::Verb::PowerOff).await?;
                 client.put_job(spec, None).await?;
             }
-            // Its volume is lost, or it has no room.
-            match ["on no worker of this cluster", "short by"].iter().any(|it| why.contains(it)) {
-                true => continue,
-                false => return Err(why.into()),
+            let is_lost = reply.volume.as_ref().is_some_and(|volume| vms::is_lost(cluster, volume));
+            if is_lost && !waits.is_empty() || waits.contains("short by") {
+                continue;
             }
+            return Err(why.into());
         }
         let status = task.instance.as_ref().and_then(|it| it.vm.clone()).unwrap_or_default();
         if !status.unreached.is_empty() {

@@ -13,7 +13,7 @@ use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::snapshots_request::Order;
 use cairn_model::proto::v1::volume_order::Verb as OrderVerb;
 use cairn_model::proto::v1::{
-    DecideCopy, DescribeVolume, File, Guest, JobSpec, ReadVolume, Resources, SnapshotsRequest, TaskOptions,
+    DecideCopy, DescribeVolume, File, Guest, JobSpec, ReadVolume, Resources, SnapshotsRequest, TaskOptions, Volume,
     VolumeOrder, WorkerCopy,
 };
 use cairn_sdk::client::{Client, ClientError};
@@ -139,12 +139,18 @@ async fn not_recovered(client: &Client, cluster: &Cluster) -> Result<Option<Stri
     copies.retain(|one| one.copy.as_ref().is_some_and(|copy| copy.name.starts_with(&format!("{NAME}-"))));
     copies.retain(|one| !may_have_orphans || one.copy.as_ref().is_some_and(|copy| copy.name == volume.name));
     let waits = client.get_task(By::Id(task.id)).await?.waiting_for;
-    let has_copy = |member: &Arc<Member>| !member.is_removed() && member.host.launcher.has_active_copy(&volume.name);
-    let is_lost =
-        cluster.world.ledger.was_entered(&volume.name) && !cluster.members.iter().any(has_copy) && !waits.is_empty();
+    let is_lost = is_lost(cluster, volume) && !waits.is_empty();
     let is_healthy = task.instance.as_ref().is_some_and(|instance| instance.healthy);
     let has_recovered = volume.orders.is_empty() && (is_lost || is_healthy && copies.len() == 1);
     Ok((!has_recovered).then(|| format!("{waits}; {volume:?}; {task:?}; {copies:?}")))
+}
+
+/// Whether no host has the volume, although one may have written to it.
+pub(super) fn is_lost(cluster: &Cluster, volume: &Volume) -> bool {
+    let has_copy = |member: &Arc<Member>| !member.is_removed() && member.host.launcher.has_active_copy(&volume.name);
+    // The cluster cannot know whether a machine that was taken away had begun to use the volume.
+    let home_is_gone = cluster.condemned().iter().any(|gone| gone.id.0 == volume.home);
+    (cluster.world.ledger.was_entered(&volume.name) || home_is_gone) && !cluster.members.iter().any(has_copy)
 }
 
 /// A client of one VM.

@@ -2,13 +2,14 @@
 //!
 //! In every run, no message is handled twice or out of order, a singleton runs once, and a helper ends with its
 //! activation. No call fails or hangs, and every accepted message is handled, in a run without faults and in the deploys
-//! on a healed cluster, also under brief faults. Only a broken connection may lose a message there.
+//! on a healed cluster, also under brief faults. Only a broken connection or a full store may lose a message there.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
 use super::actors::SUCCESSOR;
 use super::{Evidence, Oracle, Violations};
+use crate::load::compaction::Compaction;
 use crate::load::deploys::{Deploys, POOL};
 
 /// Does not hold during the plan's faults.
@@ -114,8 +115,10 @@ pub struct Promises;
 
 impl Oracle for Promises {
     fn at_end(&self, evidence: &Evidence<'_>, violations: &Violations) {
+        // No actor starts while the keys exceed their quota, and the simulated operator is slow to make room.
+        let was_full = !evidence.loads.get::<Compaction>().alarms().is_empty();
+        let is_healed = !evidence.plan.beyond_budget && evidence.plan.weather.reset_per_100k == 0 && !was_full;
         for (promise, what) in &evidence.loads.get::<Deploys>().ledger.seen().faults {
-            let is_healed = !evidence.plan.beyond_budget && evidence.plan.weather.reset_per_100k == 0;
             if *promise != GRACEFUL || is_healed {
                 violations.add(promise, what.clone());
             }

@@ -119,7 +119,7 @@ impl Exercises {
                 "files are prepared before an instance stops",
                 || format!("{name} is short for {gap:?}"),
             );
-            if job.good_version == number && answers.iter().all(|it| it.label == label) {
+            if job.good_version == number && !answers.is_empty() && answers.iter().all(|it| it.label == label) {
                 return Ok(());
             }
             if job.version != number || now() >= until {
@@ -164,7 +164,8 @@ impl Exercises {
         let patience = Patience::begin(OPERATION_MAX);
         loop {
             let job = self.job(MANY).await?.job.unwrap_or_default();
-            if job.good_version == job.version && self.answers(MANY).await?.iter().all(|it| it.label == label) {
+            let answers = self.answers(MANY).await?;
+            if job.good_version == job.version && !answers.is_empty() && answers.iter().all(|it| it.label == label) {
                 return Ok(());
             }
             patience.pause(&format!("{label} does not become good: {job:?}")).await?;
