@@ -58,6 +58,11 @@ pub(crate) fn excuses(oracle: &str, report: &str) -> bool {
     known.inspect(|(_, name)| mark::note_once(name)).is_some()
 }
 
+/// The known failure that an oracle's report shows, if any.
+pub(crate) fn shown_by(oracle: &str, report: &str) -> Option<&'static KnownFailure> {
+    all().find(|failure| failure.matches(oracle, report))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

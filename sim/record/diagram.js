@@ -47,10 +47,13 @@ const LEAD_UP = 20;
 // ---- Reading the run
 
 /**
- * Shortens a command from the log, as Rust prints it: without the fields that are empty, and with its name once.
+ * Names tasks and hosts in one way, so that a search finds them. Shortens a command from the log, as Rust prints it:
+ * without the fields that are empty, and with its name once.
  * @param {string} text
  */
 function tidy(text) {
+  text = text.replace(/TaskId\((\d+)\)/g, "task $1").replace(/^(boot|down|pause|resume) (\d+)(?![\d:])/, "host $2: $1");
+  text = text.replace(/^(rot|fail-stop) (\d+):/, "host $2: $1:");
   if (!text.startsWith("log: ")) return text;
   return text.replace(/\b\w+: (\[\]|None|0|false|"")(, | (?=}))/g, "").replace(/(\w+)\(\1 (.*)\)$/, "$1 $2");
 }
@@ -76,7 +79,20 @@ function readItems() {
   for (const [id, from, to, text] of RUN.clients) {
     items.push({ column: "Clients", subject: `client ${id}`, text, from, to, track: 0 });
   }
-  return items.sort((one, other) => one.from - other.from);
+  // Each client has a host of its own, whose first boot says nothing.
+  const isNoise = (/** @type {Item} */ item) => Number(/^host (\d+): boot #1$/.exec(item.text)?.[1]) > RUN.hosts.length;
+  return [...items.filter((item) => !isNoise(item)), ...readElections()].sort((one, other) => one.from - other.from);
+}
+
+/** @returns {Item[]} the start of each term that has a leader */
+function readElections() {
+  const terms = new Map();
+  for (const [kind, at, id, role, term] of RUN.notes) {
+    if (kind !== "status" || role !== "leader" || terms.has(term)) continue;
+    const text = `host ${RUN.hosts.find(({ ids }) => ids.includes(id))?.host}: member ${id} is the leader of term ${term}`;
+    terms.set(term, { column: "Events", subject: "leader", text, from: at, to: at, track: 0 });
+  }
+  return [...terms.values()];
 }
 
 /**
@@ -146,6 +162,8 @@ function readFrames() {
 
 const items = readItems();
 const violations = items.filter((item) => item.column === "Violations");
+/** A known failure does not fail the run, so the page opens at one only if there is no other. */
+const failure = violations.find((item) => item.subject !== "known failure") ?? violations.at(0);
 const stretches = RUN.hosts.map(readStretches);
 const messages = readFrames();
 const columns = COLUMNS.map((name) => {
@@ -251,7 +269,7 @@ function drawAxis() {
   pen.fillStyle = "#555";
   pen.strokeStyle = "#eee";
   for (let time = Math.ceil(Math.max(start, 0) / step) * step; isInView(time, time); time += step) {
-    pen.fillText(`${time.toFixed(step < 1 ? 3 : 0)} s`, AXIS - 8, y(time) + 4);
+    pen.fillText(`${time.toFixed(step < 1 ? 3 : 0)} s`, AXIS - 8, Math.max(y(time) + 4, HEAD + 10));
     drawLine(AXIS - 4, y(time), view.clientWidth, y(time));
   }
 }
@@ -279,7 +297,7 @@ function draw() {
   pen.fillStyle = "#222";
   pen.textAlign = "center";
   RUN.hosts.forEach(({ host, ids }, lane) => {
-    pen.fillText(`host ${host}`, middle(lane), 14, laneWidth - 2);
+    pen.fillText(`node ${lane}, host ${host}`, middle(lane), 14, laneWidth - 2);
     pen.fillText(`member ${[...new Set(ids)].join(", ") || "–"}`, middle(lane), 28, laneWidth - 2);
   });
   columns.forEach(({ name }, index) => pen.fillText(name.toLowerCase(), left(index) + columnWidth / 2, 20));
@@ -301,7 +319,11 @@ function list() {
     row.style.borderColor = COLORS[item.column];
     row.textContent = `${item.from.toFixed(3)} ${describe(item).slice(0, 600)}`;
     if (item === selected) row.setAttribute("aria-current", "true");
-    row.onclick = () => select(item);
+    row.onclick = () => {
+      select(item);
+      // The list has new rows by now.
+      /** @type {HTMLElement} */ (document.querySelector("#list [aria-current]")).focus();
+    };
     return row;
   });
   element("list").replaceChildren(...rows);
@@ -333,9 +355,10 @@ function showWholeRun() {
 }
 
 function showFailure() {
+  if (!failure) return;
   scale = ((view.clientHeight - HEAD) * 0.85) / LEAD_UP;
-  start = violations[0].from - LEAD_UP;
-  select(violations[0]);
+  start = Math.max(failure.from - LEAD_UP, 0);
+  select(failure);
 }
 
 /** @type {(factor: number, at: number) => void} */
@@ -389,8 +412,9 @@ element("all").onclick = showWholeRun;
 element("failure").onclick = showFailure;
 
 const hasPassed = RUN.verdict === "passed";
-document.title = element("title").textContent = `${RUN.title}: ${hasPassed ? "passed" : "failed"}`;
-element("verdict").textContent = hasPassed ? "" : RUN.verdict;
+const outcome = failure ? "passed, with a known failure" : "passed";
+document.title = element("title").textContent = `${RUN.title}: ${hasPassed ? outcome : "failed"}`;
+element("verdict").textContent = hasPassed ? (failure?.text ?? "") : RUN.verdict;
 element("plan").textContent = RUN.plan;
 element("failure").hidden = violations.length === 0;
 if (location.hash) {

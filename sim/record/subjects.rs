@@ -1,4 +1,4 @@
-//! What a diagram shows of workflow runs, actors and the cluster's decisions, as read from the commands in the log.
+//! What a diagram shows of tasks, workflow runs, actors and the cluster's decisions, as read from the commands in the log.
 
 use cairn_model::entry::{Body, Entry, Outcome};
 use cairn_model::proto::v1::command::Kind;
@@ -29,7 +29,32 @@ pub(crate) fn note(trace: &Trace, entry: &Entry, outcome: &Outcome) {
 
 fn describe(kind: Kind) -> Vec<(Column, String, String)> {
     let of_run = |workflow: &str, id: &str, text| (Column::Runs, format!("run {workflow}/{id}"), text);
+    let of_task = |id: u64, text| (Column::Tasks, format!("task {id}"), text);
     match kind {
+        Kind::AssignTasks(assign) if !assign.assignments.is_empty() => assign
+            .assignments
+            .iter()
+            .map(|it| of_task(it.task, format!("is assigned to member {}", it.worker)))
+            .collect(),
+        Kind::ReportAttempt(v1::ReportAttempt { task, token, exit, .. }) => match exit {
+            Some(exit) => vec![of_task(task, format!("attempt {token} is reported as ended: {:?}", exit.reason()))],
+            None => vec![of_task(task, format!("attempt {token} is reported as running"))],
+        },
+        Kind::ReportHealth(report) if !report.changes.is_empty() => {
+            let describe = |it: &v1::HealthChange| match it.healthy {
+                true => of_task(it.task, format!("attempt {} is reported as healthy", it.token)),
+                false => of_task(it.task, format!("attempt {} is reported as unhealthy: {}", it.token, it.trouble)),
+            };
+            report.changes.iter().map(describe).collect()
+        }
+        Kind::StopTask(stop) => vec![of_task(stop.id, "a user stops it".into())],
+        Kind::ChangeInstances(change) => {
+            let mut all = vec![(Column::Events, "log".into(), format!("log: {change:?}"))];
+            for (ids, verb) in [(&change.retire, "retires"), (&change.stop, "stops"), (&change.restart, "restarts")] {
+                all.extend(ids.iter().map(|id| of_task(*id, format!("its service {} {verb} it", change.job))));
+            }
+            all
+        }
         Kind::ChangeRun(v1::ChangeRun { workflow, id, change: Some(change), .. }) => {
             vec![of_run(&workflow, &id, format!("{change:?}"))]
         }
@@ -39,7 +64,11 @@ fn describe(kind: Kind) -> Vec<(Column, String, String)> {
         Kind::RecordRuns(v1::RecordRuns { host, records }) => {
             let describe = |record: v1::RunRecord| {
                 let (run, kind) = record.run.zip(record.kind)?;
-                Some(of_run(&run.workflow, &run.id, format!("host {host}, call {}: {kind:?}", record.call)))
+                Some(of_run(
+                    &run.workflow,
+                    &run.id,
+                    format!("call {}: {kind:?}, by the workflow host {host}", record.call),
+                ))
             };
             records.into_iter().filter_map(describe).collect()
         }
@@ -64,12 +93,9 @@ fn describe(kind: Kind) -> Vec<(Column, String, String)> {
         }
         Kind::ExpireWorkers(expire) if expire.workers.is_empty() => Vec::new(),
         kind @ (Kind::AssignTasks(_)
-        | Kind::ReportAttempt(_)
         | Kind::ReportHealth(_)
         | Kind::ReportAway(_)
         | Kind::ReportVolumes(_)
-        | Kind::ChangeInstances(_)
-        | Kind::StopTask(_)
         | Kind::OrderVolume(_)
         | Kind::RegisterWorker(_)
         | Kind::SetWorkerStatus(_)

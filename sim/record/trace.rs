@@ -68,7 +68,7 @@ impl Column {
 }
 
 /// The events that a diagram leaves out, or has from other notes.
-const UNDRAWN: [&str; 6] = ["send ", "call ", "answer ", "applied ", "launch ", "exit attempt "];
+const UNDRAWN: [&str; 7] = ["send ", "call ", "answer ", "applied ", "launch ", "exit attempt ", "client "];
 
 /// Hashes what is written to it.
 struct Hashed<'a>(&'a mut Xxh3);

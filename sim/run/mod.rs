@@ -1,6 +1,7 @@
 //! Runs a seed: forms a cluster, loads it while faults happen, heals it, and checks its recovery and final state.
 
 mod finish;
+mod recording;
 mod report;
 pub mod shrink;
 
@@ -40,7 +41,7 @@ use crate::plan::{Plan, limits};
 use crate::record::cost::Costs;
 use crate::record::history::{History, Record, Seen};
 use crate::record::mark::Hits;
-use crate::record::trace::{Column, Note, Stop, Trace};
+use crate::record::trace::{Stop, Trace};
 use crate::record::{cost, mark};
 
 /// The minimum time for which clients may start new operations.
@@ -212,11 +213,7 @@ impl Run {
             }
         };
         let failed = (verdict != Verdict::Passed).then(|| self.cluster.describe());
-        let hosts = self.cluster.members.iter().enumerate().map(|(place, member)| {
-            let lost = self.cluster.condemned().into_iter().filter(|lost| lost.place == place).map(|lost| lost.id);
-            (member.host.id, member.id().into_iter().chain(lost).collect())
-        });
-        let recording = Recording { hosts: hosts.collect(), notes: self.notes_for_diagram(&verdict) };
+        let recording = record.then(|| Box::new(self.recording(&verdict)));
         self.cluster.world.network.set_wiretap(None);
         let watched = self.cluster.watch.state();
         let records = self.history.records();
@@ -234,40 +231,11 @@ impl Run {
             attempts: self.cluster.world.ledger.counts(),
             marks: mark::take(),
             costs: cost::take(),
-            recording: record.then(|| Box::new(recording)),
+            recording,
             stopped,
             failed,
             history: records,
         }
-    }
-
-    /// The trace's notes, the life of each attempt, and the failure.
-    fn notes_for_diagram(&self, verdict: &Verdict) -> Vec<(Duration, Note)> {
-        let (world, now) = (&self.cluster.world, self.time.elapsed());
-        if !world.trace.is_recorded() {
-            return Vec::new();
-        }
-        let mut notes = world.trace.take_notes();
-        let mut add = |from, to, text: String| {
-            notes.extend([(from, Note::Span(text.clone(), true)), (to, Note::Span(text, false))]);
-        };
-        for (token, it) in &world.ledger.processes().all {
-            let text = format!("attempt {token} {} on host {}: {}", it.name, it.host, it.outcome);
-            add(it.launched, it.ended.unwrap_or(now), Column::Tasks.span(format_args!("task {}", it.task), text));
-        }
-        match verdict {
-            Verdict::Passed => {}
-            Verdict::Safety(violations) => {
-                for violation in violations {
-                    let lists = [&self.cluster.watch.violations, &world.ledger.violations];
-                    let at = lists.iter().find_map(|list| list.time_of(violation)).unwrap_or(now);
-                    add(at, at, Column::Violations.span("violation", violation));
-                }
-            }
-            Verdict::Liveness(_) | Verdict::Crash(_) => add(now, now, Column::Violations.span("failure", verdict)),
-        }
-        notes.sort_by_key(|(at, _)| *at);
-        notes
     }
 
     async fn phases(&self) -> Result<(), Verdict> {

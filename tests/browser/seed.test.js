@@ -49,8 +49,11 @@ test("the manual's seed opens, and its search finds one task", async () => {
   const found = await rows.allTextContents();
   assert.ok(found.some((text) => /task 1: attempt \d+ .*on host \d/.test(text)));
   assert.ok(found.every((text) => /task 1(?!\d)/i.test(text)));
+  assert.ok(found.some((text) => /task 1: is assigned to member \d/.test(text)));
   await rows.first().click();
   assert.equal(await rows.first().getAttribute("aria-current"), "true");
+  await page.getByLabel("Search").fill("is the leader");
+  assert.match((await rows.first().textContent()) ?? "", /host 1: member 1 is the leader of term/);
   assert.deepEqual(errors, []);
 });
 
@@ -75,4 +78,14 @@ test("a run that fails opens at its failure", async () => {
   assert.match(row, /failure: LIVENESS/);
   const [from, to] = (/from (\S+) s to (\S+) s/.exec(await drawn()) ?? []).slice(1).map(Number);
   assert.ok(from < parseFloat(row) && parseFloat(row) < to && to - from < 30, `${row} is not from ${from} to ${to}`);
+});
+
+test("a known failure is named, and the page opens at it", async () => {
+  writeCase((plan) => {
+    const known = new URL("../../sim/bugs/known/large-values-starve-heartbeats.json", import.meta.url);
+    Object.assign(plan, JSON.parse(readFileSync(known, "utf8")).plan);
+  });
+  const { page } = await open(0, "--case", "case.json");
+  assert.equal(await page.locator("h1").textContent(), "seed 7: passed, with a known failure");
+  assert.match((await page.locator("#list [aria-current]").textContent()) ?? "", /known failure: large-values/);
 });
