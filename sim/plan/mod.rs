@@ -5,9 +5,9 @@ pub mod aim;
 pub mod draw;
 pub mod fault;
 pub(crate) mod limits;
+mod text;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::time::Duration;
 
 use cairn_model::history::History;
@@ -569,94 +569,4 @@ const SHELF_KEY_BYTES: u64 = 48 * 90 + 24 * 170;
 /// Test tokens with the prefix `word`. If several are given, the first is sent.
 pub fn tokens(word: &str) -> Tokens {
     format!("{word}-0123456789abcdef").parse().expect("a word and some digits")
-}
-
-impl fmt::Display for Plan {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "{} nodes, of which {} may vote and {:b} run nothing, {} workers, election timeout {:?} (of {:b} more), older, up to format {}: {:b}, token: {}, attacked while it forms: {}, more may be lost than can be made good: {}",
-            self.nodes,
-            self.voters_max,
-            self.idle,
-            self.workers,
-            self.election_timeout,
-            self.patient,
-            self.old_format,
-            self.old,
-            self.token,
-            self.early,
-            self.beyond_budget
-        )?;
-        writeln!(
-            f,
-            "{} clients with {} operations each on {} keys with values of {} bytes, pausing up to {:?}; {} of them as etcd's (every other one by JSON), {} within a member, {} watch, and {} hold leases, and {} users more; one session: {}, one endpoint: {}, idle {} in 1000, loud {} in 1000, reading {} bytes an entry; {} in stock; {} readers of each member, pausing up to {:?}",
-            self.clients,
-            self.operations,
-            self.keys,
-            self.value_bytes.max(8),
-            self.pause,
-            self.foreign,
-            self.inside,
-            self.watchers,
-            self.lease_holders,
-            self.users,
-            self.one_session,
-            self.one_endpoint,
-            self.idle_permille,
-            self.loud_permille,
-            self.entry_reads,
-            self.stock,
-            self.readers,
-            self.readers_pause
-        )?;
-        writeln!(
-            f,
-            "{} clients with {} tasks each, stubborn {} in 1000, failing at once {} in 1000; kept when their worker stops: {}",
-            self.submitters, self.tasks, self.stubborn_permille, self.brief_permille, self.keeps_tasks
-        )?;
-        writeln!(
-            f,
-            "reads under a lease: {}, {:?}, {:?}, snapshots in chunks of {} bytes, {} changes at once; keys may take {:?} bytes, and of their past is kept {:?}",
-            self.lease_reads,
-            self.retention,
-            self.flow,
-            self.chunk_bytes,
-            self.events_max,
-            self.keys_quota,
-            self.history
-        )?;
-        writeln!(f, "{:?}", self.weather)?;
-        if self.has_executor {
-            writeln!(f, "members run an executor")?;
-        }
-        if self.has_placement {
-            writeln!(f, "tasks with priorities and rules compete for GPUs")?;
-        }
-        if self.has_team {
-            writeln!(f, "a team deploys into its namespace, and workers get credentials")?;
-        }
-        if self.has_networks {
-            writeln!(f, "workers have private networks")?;
-        }
-        if self.has_sites() {
-            writeln!(f, "sites get certificates")?;
-        }
-        if self.has_backups() {
-            writeln!(f, "volumes are backed up, and a cluster is restored")?;
-        }
-        if self.has_packages {
-            writeln!(f, "services bring packages")?;
-        }
-        if self.has_objects {
-            writeln!(f, "clients call durable objects")?;
-        }
-        if let Some(aim) = &self.aim {
-            writeln!(f, "it aims at {aim}")?;
-        }
-        for (at, fault) in &self.faults {
-            writeln!(f, "{:>7.3} s  {fault:?}", at.as_secs_f64())?;
-        }
-        Ok(())
-    }
 }

@@ -5,10 +5,12 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use cairn_sim::bugs::{mutant, scenario};
 use cairn_sim::host::world::Seed;
 use cairn_sim::plan::Plan;
+use cairn_sim::plan::fault::Fault;
 use cairn_sim::run::shrink::{Case, shrink};
 use cairn_sim::run::{Mode, Report, Verdict, run_seed};
 
@@ -132,4 +134,25 @@ fn every_bug_can_be_planted() {
     let nowhere = mutants.iter().filter(|mutant| !plans.iter().any(|plan| mutant.may_show(plan)));
     let nowhere: Vec<&String> = nowhere.map(|mutant| &mutant.name).collect();
     assert!(nowhere.is_empty(), "no plan is as `look_in` wants it: {nowhere:?}");
+}
+
+#[test]
+fn a_mistake_is_refused_before_anything_runs() {
+    let folder = tempfile::tempdir().unwrap();
+    let refusal = |arguments: &str| {
+        let output =
+            Command::new(env!("CARGO_BIN_EXE_sim")).args(arguments.split(' ')).current_dir(&folder).output().unwrap();
+        assert_eq!((output.status.code(), &output.stdout[..]), (Some(2), &b""[..]), "{arguments}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert!(refusal("sweep --count 1 --jobs 0").contains("--jobs"));
+    assert!(refusal("sweep --count 2 --from 18446744073709551615").contains("would end after"));
+    assert!(refusal("sweep --count 1 --json no/report.json").contains("write no/report.json"));
+
+    let mut case = Case::of_seed(7, Mode::default());
+    case.plan.faults = vec![(Duration::ZERO, Fault::Kill { node: 15, down: Duration::ZERO })];
+    std::fs::write(folder.path().join("case.json"), serde_json::to_string(&case).unwrap()).unwrap();
+    assert!(refusal("run --case case.json --html ./case.json").contains("named twice"));
+    assert!(refusal("run --case case.json --html page.html").contains("names the node 15"));
+    assert!(!folder.path().join("page.html").exists());
 }

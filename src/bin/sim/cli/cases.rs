@@ -1,6 +1,6 @@
 //! `sim run`, `sim replay` and `sim shrink`: one seed, or a saved case.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cairn_sim::bugs::known::{self, KnownFailure};
@@ -8,49 +8,66 @@ use cairn_sim::plan::Plan;
 use cairn_sim::record::trace::Stop;
 use cairn_sim::record::{diagram, export};
 use cairn_sim::run::shrink::{Case, failure, shrink};
-use cairn_sim::run::{Mode, Report};
+use cairn_sim::run::{Mode, Recording, Report, Verdict};
 
-use super::{Files, child, usage, write, write_json};
+use super::{Files, case_file, check_writable, child, panics, usage, write, write_json};
 
 /// The seeds under which the case of a known failure is tried.
 const KNOWN_SEEDS: u64 = 100;
 
 fn find_case(seed: Option<u64>, case: Option<&Path>, mode: Mode) -> Result<Case, String> {
-    let Some(path) = case else {
-        return Ok(Case::of_seed(seed.unwrap_or_default(), mode));
-    };
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
-    let case = text.and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string()));
-    case.map_err(|why| format!("read {}: {why}", path.display()))
+    match case {
+        Some(path) => case_file::read(path),
+        None => Ok(Case::of_seed(seed.unwrap_or_default(), mode)),
+    }
 }
 
 /// Runs a case and prints its report. Returns the exit status.
-pub fn run(seed: Option<u64>, case: Option<&Path>, files: &Files, mode: Mode) -> i32 {
+pub fn run(seed: Option<u64>, path: Option<&Path>, files: &Files, mode: Mode) -> i32 {
     let run = || {
-        let case = find_case(seed, case, mode)?;
+        let case = find_case(seed, path, mode)?;
         files.save.as_deref().map_or(Ok(()), |path| write_json(path, &case))?;
         let report = case.run(mode);
-        println!("{}{report}", report.plan);
-        let marks = report.marks.iter().filter(|(name, _)| !name.starts_with(known::MARK_PREFIX));
-        println!("came by: {}", Vec::from_iter(marks.map(|(name, count)| format!("{name} ({count})"))).join("; "));
-        for failure in known::all().filter(|failure| shows(&report, failure)) {
-            println!("{}{}: {}", known::MARK_PREFIX, failure.name, failure.what);
+        // The files come first, because the reader of the output may leave early.
+        let written = write_files(&report, files);
+        print(&report);
+        if report.verdict != Verdict::Passed {
+            let which = path.map_or(format!("--seed {}", case.seed), |path| format!("--case {}", path.display()));
+            println!("make it smaller with: sim {} {which}", child::arguments(mode, "shrink").join(" "));
         }
-        if let Some(failed) = &report.failed {
-            println!("{failed}");
-        }
-        let page = report.recording.as_ref().map(|recording| diagram::page(&report, recording));
-        if let (Some(path), Some(page)) = (&files.html, page) {
-            write(path, page)?;
-        }
-        if let Some(path) = &files.history {
-            let is_edn = path.extension().is_some_and(|extension| extension == "edn");
-            let export = if is_edn { export::edn } else { export::json_lines };
-            write(path, export(&report.history))?;
-        }
-        Ok::<i32, String>(report.verdict.code())
+        written.map(|()| report.verdict.code())
     };
     run().unwrap_or_else(|why| usage(&why))
+}
+
+fn write_files(report: &Report, files: &Files) -> Result<(), String> {
+    if let Some(path) = &files.html {
+        // A run that has panicked leaves no recording. Its page has only the verdict and the plan.
+        let empty = Recording { notes: Vec::new(), hosts: Vec::new() };
+        write(path, diagram::page(report, report.recording.as_deref().unwrap_or(&empty)))?;
+    }
+    if let Some(path) = &files.history {
+        let is_edn = path.extension().is_some_and(|extension| extension == "edn");
+        let export = if is_edn { export::edn } else { export::json_lines };
+        write(path, export(&report.history))?;
+    }
+    Ok(())
+}
+
+fn print(report: &Report) {
+    print!("{}", report.plan);
+    let marks = report.marks.iter().filter(|(name, _)| !name.starts_with(known::MARK_PREFIX));
+    println!("marks: {}", Vec::from_iter(marks.map(|(name, count)| format!("{name} ({count})"))).join("; "));
+    if let Some(failed) = &report.failed {
+        println!("{failed}");
+    }
+    for failure in known::all().filter(|failure| shows(report, failure)) {
+        println!("{}{}: {}", known::MARK_PREFIX, failure.name, failure.what);
+    }
+    println!("{report}");
+    if let (Verdict::Crash(_), Some(location)) = (&report.verdict, panics::last_location()) {
+        println!("the last panic was at {location}");
+    }
 }
 
 fn shows(report: &Report, failure: &KnownFailure) -> bool {
@@ -110,7 +127,10 @@ pub fn replay(seed: Option<u64>, case: Option<&Path>, mode: Mode) -> i32 {
                 Some(stopped) => {
                     println!("{stopped}\nstopped after {:.6} s: {}", report.elapsed.as_secs_f64(), report.verdict)
                 }
-                None => println!("it did not come to that\n{report}"),
+                None => {
+                    report.failed.iter().for_each(|state| println!("{state}"));
+                    println!("the run ended before it came to that\n{report}");
+                }
             }
             report.verdict.code()
         }
@@ -124,20 +144,25 @@ fn size(case: &Case) -> String {
     format!("{} faults, {operations} operations, {nodes} nodes", case.plan.faults.len())
 }
 
-/// Shrinks the seed's case to the smallest one found that fails in the same way, and returns it with its result.
-/// Returns `None` if the seed passes, and meets no known failure.
+/// Shrinks a case to the smallest one found that fails in the same way, and returns it with its result. `found` gets each
+/// smaller case. Returns `None` if the case passes, and meets no known failure.
 ///
 /// # Errors
 /// No process could be started for a run.
-pub fn smallest(seed: u64, go_on: &dyn Fn(usize) -> bool, mode: Mode) -> Result<Option<(Case, child::Done)>, String> {
-    let (case, pool) = (Case::of_seed(seed, mode), child::Pool::new(mode));
+pub fn smallest(
+    case: Case,
+    go_on: &dyn Fn(usize) -> bool,
+    found: &dyn Fn(&Case),
+    mode: Mode,
+) -> Result<Option<(Case, child::Done)>, String> {
+    let pool = child::Pool::new(mode);
     let run = |case: &Case| pool.run(child::Job::of(case));
     let way = |done: child::Done| match &done.symptom {
         Some(symptom) => Some(failure(symptom, &done.verdict)),
         None => done.marks.into_keys().find(|mark| mark.starts_with(known::MARK_PREFIX)),
     };
     let Some(failed) = way(run(&case)?) else { return Ok(None) };
-    eprintln!("seed {seed}: {}", size(&case));
+    eprintln!("seed {}: {}", case.seed, size(&case));
     // A case detects a planted bug only if it passes with the bug disabled.
     let correct = mode.mutant.map(|_| child::Pool::new(Mode { mutant: None, ..mode }));
     let passes =
@@ -145,23 +170,39 @@ pub fn smallest(seed: u64, go_on: &dyn Fn(usize) -> bool, mode: Mode) -> Result<
     let shows = |case: &Case| {
         run(case).is_ok_and(|done| way(done).as_ref() == Some(&failed)) && correct.iter().all(|pool| passes(pool, case))
     };
-    let mut progress = |case: &Case, tried: usize| eprintln!("{tried:>5} tried: {}", size(case));
+    let mut progress = |case: &Case, tried: usize| {
+        found(case);
+        eprintln!("{tried:>5} tried: {}", size(case));
+    };
     let small = shrink(case, &shows, go_on, &mut progress);
     let done = run(&small)?;
     println!("{}{}\nleft: {}", small.plan, done.text, size(&small));
     Ok(Some((small, done)))
 }
 
-/// Shrinks a failing seed and writes the resulting case to `out`. Returns the exit status.
+/// Shrinks a failing seed or case. The file `out` has the smallest case so far, so an interrupt loses nothing. Returns the
+/// exit status.
 ///
 /// # Errors
 /// A run could not be started, or the case not written.
-pub fn shrink_seed(seed: u64, runs: usize, out: &Path, mode: Mode) -> Result<i32, String> {
-    let Some((small, done)) = smallest(seed, &|tried| tried < runs, mode)? else {
+pub fn shrink_to_file(
+    seed: Option<u64>,
+    case: Option<&Path>,
+    runs: usize,
+    out: Option<PathBuf>,
+    mode: Mode,
+) -> Result<i32, String> {
+    let case = find_case(seed, case, mode)?;
+    let seed = case.seed;
+    let out = out.unwrap_or_else(|| format!("case-{seed}.json").into());
+    check_writable(&out)?;
+    // If this fails, so does the last write.
+    let save = |case: &Case| drop(write_json(&out, case));
+    let Some((small, done)) = smallest(case, &|tried| tried < runs, &save, mode)? else {
         println!("seed {seed} passes");
         return Ok(0);
     };
-    write_json(out, &small)?;
+    write_json(&out, &small)?;
     println!("reproduce with: sim {} --case {}", child::arguments(mode, "run").join(" "), out.display());
     Ok(done.code)
 }

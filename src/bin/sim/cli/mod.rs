@@ -4,9 +4,11 @@
 //! hit.
 
 mod bugs;
+mod case_file;
 mod cases;
 mod child;
 mod copy;
+mod panics;
 mod report;
 mod score;
 mod sweep;
@@ -19,22 +21,26 @@ use cairn_sim::oracle::determinism;
 use cairn_sim::plan::aim;
 use cairn_sim::record::mark::GENERATED;
 use cairn_sim::run::Mode;
-use clap::builder::PossibleValuesParser;
+use cairn_sim::run::shrink::Case;
+use clap::builder::{PossibleValuesParser, RangedU64ValueParser};
 use clap::{Parser, Subcommand};
 
 /// How long a sweep spends shrinking its first failure.
 const SHRINKING: Duration = Duration::from_secs(60);
 /// The seeds that a scenario tries if its stored seed misses the bug.
 const SCENARIO_SEEDS: u64 = 1_000;
+/// Each job is a process.
+const JOBS_MAX: u64 = 4_096;
 
 /// Run the real node on simulated hosts, under faults. Every run is determined by its seed
 #[derive(Parser)]
 #[command(
     name = "sim",
-    after_help = "With CAIRN_LOG=debug the nodes' own log goes to standard error.\n\nExamples:\n  sim run --seed 7\n  sim run --seed 7 --html seed-7.html\n  sim replay --seed 7 --until 12.5\n  sim replay --seed 7 --break 'fault Power'\n  sim sweep --from 1000 --count 200\n  sim sweep --count 50 --aim a-log-that-rots\n  sim shrink --seed 7\n  sim run --case case-7.json\n  sim meta --from 0 --count 10"
+    version,
+    after_help = "With CAIRN_LOG=debug the nodes' own log goes to standard error.\n\nExamples:\n  sim run --seed 7\n  sim run --seed 7 --html seed-7.html\n  sim replay --seed 7 --until 12.5\n  sim replay --seed 7 --break 'fault Cut'\n  sim sweep --from 1000 --count 200\n  sim sweep --count 50 --aim a-log-that-rots\n  sim shrink --seed 2075\n  sim run --case case-2075.json\n  sim meta --from 0 --count 10"
 )]
 struct Cli {
-    /// Switch on a planted bug; see sim/bugs/mutants.toml
+    /// Switch on a planted bug of sim/bugs/mutants.toml; this first builds a copy of the sources
     #[arg(long, global = true)]
     mutant: Option<String>,
     /// Make all seeds aim at one rare situation; see sim/plan/aim/
@@ -105,7 +111,7 @@ enum Command {
         #[arg(long)]
         count: u64,
         /// Number of parallel runs
-        #[arg(long, default_value_t = cores())]
+        #[arg(long, default_value_t = cores(), value_parser = RangedU64ValueParser::<usize>::new().range(1..=JOBS_MAX))]
         jobs: usize,
         /// Fail unless every mark is hit
         #[arg(long)]
@@ -117,12 +123,15 @@ enum Command {
     /// From a seed that fails, find the smallest plan that fails in the same way
     Shrink {
         /// The failing seed
+        #[arg(long, required_unless_present = "case", conflicts_with = "case")]
+        seed: Option<u64>,
+        /// Shrink a case file instead of a seed
         #[arg(long)]
-        seed: u64,
+        case: Option<PathBuf>,
         /// Maximum number of candidate plans to try
         #[arg(long, default_value_t = 400)]
         runs: usize,
-        /// Write the resulting case to this file [default: case-SEED.json]
+        /// Keep the smallest case so far in this file [default: case-SEED.json]
         #[arg(long)]
         out: Option<PathBuf>,
     },
@@ -145,7 +154,7 @@ enum Command {
         #[arg(long)]
         ablation: bool,
         /// Number of parallel runs
-        #[arg(long, default_value_t = cores())]
+        #[arg(long, default_value_t = cores(), value_parser = RangedU64ValueParser::<usize>::new().range(1..=JOBS_MAX))]
         jobs: usize,
     },
     /// Draw mutants from the product's sources at random, and count how many the seeds notice
@@ -164,7 +173,7 @@ enum Command {
         #[arg(long, default_value_t = 0)]
         from: u64,
         /// Number of parallel runs
-        #[arg(long, default_value_t = cores())]
+        #[arg(long, default_value_t = cores(), value_parser = RangedU64ValueParser::<usize>::new().range(1..=JOBS_MAX))]
         jobs: usize,
     },
     /// Check that each known failure still happens; see sim/bugs/known.toml
@@ -204,8 +213,11 @@ pub fn run() -> i32 {
     if std::env::var_os("CAIRN_LOG").is_some() {
         cairn::os::start_logging(); // the logs of all nodes, interleaved
     }
-    std::panic::set_hook(Box::new(|_| {})); // panics of simulated nodes are findings, reported with their seed
+    panics::install_hook();
     let Cli { mutant, aim, model, command } = Cli::parse();
+    if let Err(why) = check_seeds(&command).and_then(|()| check_outputs(&command)) {
+        return usage(&why);
+    }
     if mutant.is_some() && matches!(command, Command::Score(_)) {
         return usage("score draws its own mutants: leave out --mutant");
     }
@@ -237,6 +249,56 @@ pub fn write_json(path: &Path, value: &impl serde::Serialize) -> Result<(), Stri
 /// The file could not be written.
 pub fn write(path: &Path, text: String) -> Result<(), String> {
     std::fs::write(path, text).map_err(|error| format!("write {}: {error}", path.display()))
+}
+
+/// Fails before a long run if its result could not be written. Changes no file.
+fn check_writable(path: &Path) -> Result<(), String> {
+    let exists = path.symlink_metadata().is_ok();
+    // Opening a pipe would wait for its reader, and closing it would end the reader's input.
+    if exists && !path.is_file() && !path.is_dir() {
+        return Ok(());
+    }
+    let opened = std::fs::OpenOptions::new().append(true).create(true).open(path);
+    let checked = opened.and_then(|_| if exists { Ok(()) } else { std::fs::remove_file(path) });
+    checked.map_err(|error| format!("write {}: {error}", path.display()))
+}
+
+fn check_outputs(command: &Command) -> Result<(), String> {
+    let outputs = match command {
+        Command::Run { case, files: Files { save, html, history }, .. } => {
+            let resolve = |path: &PathBuf| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
+            let all = [html, history, case, save].map(|path| path.as_ref().and_then(resolve));
+            // `--save` may write the case back to its own file.
+            for (at, path) in all.iter().enumerate().take(2) {
+                if let Some(file) = path
+                    && all[at + 1..].contains(path)
+                {
+                    return Err(format!("{} is named twice, and would be overwritten", file.display()));
+                }
+            }
+            vec![save, html, history]
+        }
+        Command::Sweep { json, .. } | Command::Report { json, .. } => vec![json],
+        Command::Score(options) => vec![&options.json],
+        _ => Vec::new(),
+    };
+    outputs.into_iter().flatten().try_for_each(|path| check_writable(path))
+}
+
+fn check_seeds(command: &Command) -> Result<(), String> {
+    let (from, count) = match *command {
+        Command::Sweep { from, count, .. } | Command::Report { from, count, .. } | Command::Meta { from, count } => {
+            (from, count)
+        }
+        Command::Mutants { from, seeds, .. } => (from, seeds),
+        Command::Scenarios { from, renew, .. } => (from, renew.max(SCENARIO_SEEDS)),
+        _ => return Ok(()),
+    };
+    // Each job takes one number more than it runs.
+    if from.checked_add(count).is_none_or(|end| end > u64::MAX - JOBS_MAX) {
+        return Err(format!("{count} seeds from {from} would end after {}", u64::MAX - JOBS_MAX));
+    }
+    Ok(())
 }
 
 fn cores() -> usize {
@@ -283,9 +345,8 @@ fn perform(command: Command, mode: Mode) -> i32 {
             Ok(stop) => cases::replay(seed, case.as_deref(), Mode { print: dump, stop: Some(stop), ..mode }),
             Err(why) => usage(&why),
         },
-        Command::Shrink { seed, runs, out } => {
-            let out = out.unwrap_or_else(|| format!("case-{seed}.json").into());
-            cases::shrink_seed(seed, runs, &out, mode).unwrap_or_else(|why| usage(&why))
+        Command::Shrink { seed, case, runs, out } => {
+            cases::shrink_to_file(seed, case.as_deref(), runs, out, mode).unwrap_or_else(|why| usage(&why))
         }
         Command::Sweep { from, count, jobs, all_marks, json } => {
             sweep(from, count, jobs, (all_marks, json), mode).unwrap_or_else(|why| usage(&why))
@@ -316,10 +377,14 @@ fn sweep(from: u64, count: u64, jobs: usize, options: (bool, Option<PathBuf>), m
     let (all_marks, json) = options;
     let outcome = sweep::run(from, count, jobs, mode)?;
     json.map_or(Ok(()), |path| write_json(&path, &outcome))?;
+    outcome.print(jobs, all_marks);
     if let Some(first) = outcome.failures.first() {
-        println!("\nseed {} with as little as was found in {} s that still shows it:", first.seed, SHRINKING.as_secs());
+        println!("\nshrinking seed {} for {} s:", first.seed, SHRINKING.as_secs());
         let began = Instant::now();
-        cases::smallest(first.seed, &|_| began.elapsed() < SHRINKING, mode)?;
+        let case = Case::of_seed(first.seed, mode);
+        if cases::smallest(case, &|_| began.elapsed() < SHRINKING, &|_| {}, mode)?.is_none() {
+            println!("seed {} passes when it runs again; something may have killed its process", first.seed);
+        }
     }
     Ok(outcome.code(all_marks))
 }

@@ -73,6 +73,25 @@ impl Outcome {
         self.marks.iter().filter(|(_, count)| **count == 0).map(|(name, _)| &**name).collect()
     }
 
+    /// Prints the summary; with `all_marks`, also the marks that were never hit.
+    pub fn print(&self, jobs: usize, all_marks: bool) {
+        let missing = self.missing();
+        let Self { from, seeds, passed, virtual_seconds, real_seconds, slowest: (slowest, took), .. } = self;
+        println!(
+            "{seeds} seeds from {from}: {passed} passed, {} failed; {virtual_seconds:.0} virtual seconds in {real_seconds:.0} s on \
+         {jobs} jobs, the longest in {took:.1} s ({slowest}); {} of {} marks hit",
+            seeds - passed,
+            MARKS.len() - missing.len(),
+            MARKS.len()
+        );
+        for (name, seeds) in self.marks.iter().filter(|(name, _)| name.starts_with(known::MARK_PREFIX)) {
+            println!("{name}, in {seeds} of the seeds");
+        }
+        if all_marks && !missing.is_empty() {
+            println!("never: {}", missing.join("; "));
+        }
+    }
+
     /// The exit status.
     pub fn code(&self, all_marks: bool) -> i32 {
         if self.code == 0 && all_marks && !self.missing().is_empty() { MARK_MISSED } else { self.code }
@@ -125,21 +144,6 @@ pub fn run(from: u64, count: u64, jobs: usize, mode: Mode) -> Result<Outcome, St
     let mut outcome = outcome.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner());
     outcome.real_seconds = began.elapsed().as_secs_f64();
     outcome.failures.sort_by_key(|failure| failure.seed);
-    let missing = outcome.missing();
-    let Outcome { seeds, passed, virtual_seconds, real_seconds, slowest: (slowest, took), .. } = &outcome;
-    println!(
-        "{seeds} seeds from {from}: {passed} passed, {} failed; {virtual_seconds:.0} virtual seconds in {real_seconds:.0} s on \
-         {jobs} jobs, the longest in {took:.1} s ({slowest}); {} of {} marks hit",
-        seeds - passed,
-        MARKS.len() - missing.len(),
-        MARKS.len()
-    );
-    for (name, seeds) in outcome.marks.iter().filter(|(name, _)| name.starts_with(known::MARK_PREFIX)) {
-        println!("{name}, in {seeds} of the seeds");
-    }
-    if !missing.is_empty() {
-        println!("never: {}", missing.join("; "));
-    }
     Ok(outcome)
 }
 

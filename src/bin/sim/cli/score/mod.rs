@@ -51,7 +51,7 @@ pub struct Options {
     jobs: u32,
     /// Write a JSON report to this file
     #[arg(long)]
-    json: Option<PathBuf>,
+    pub(super) json: Option<PathBuf>,
 }
 
 /// What the seeds have made of one mutant.
