@@ -245,6 +245,10 @@ struct LinkShared {
     apply_lag_ms: Arc<AtomicU64>,
 }
 
+/// A stream that lasts this long was not refused, so the next one follows without a long pause. Otherwise a link that
+/// breaks every second would be silent for longer than an election timeout.
+const STREAM_WORKED_AFTER: Duration = Duration::from_millis(250);
+
 /// Keeps one stream open for as long as the link exists.
 async fn run_link(
     io: Io,
@@ -287,7 +291,7 @@ async fn run_link(
         traffic.send_errors.inc();
         // If the queue is full, this report is redundant.
         let _ = news.try_send(News::Unreachable(hello.to));
-        if io.clock.now().since(opened) > RECONNECT_PAUSE_MAX {
+        if io.clock.now().since(opened) > STREAM_WORKED_AFTER {
             backoff.reset();
         }
         io.clock.sleep(backoff.fail_with_jitter(&mut jitter)).await;
