@@ -12,7 +12,9 @@ use cairn_model::limits::{KEPT_LEASE, OUTAGE_PATIENCE};
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1::Secret;
 use cairn_model::proto::v1::control_job::Verb;
-use cairn_model::proto::v1::{Departure, GetJobReply, JobSpec, RevertJob, Task, TaskPhase, WorkerStatus, departure};
+use cairn_model::proto::v1::{
+    CopyRole, Departure, GetJobReply, JobSpec, RevertJob, Task, TaskPhase, VolumeCopy, WorkerStatus, departure,
+};
 use cairn_model::rules::publish::{is_fit, is_withheld};
 use cairn_sdk::client::{Client, ClientError};
 use cairn_state::task;
@@ -266,10 +268,8 @@ impl Exercises {
         };
         for volume in all.volumes.iter().filter(|it| !it.is_deleted && is_used(&it.name) && (it.is_made || it.home > 0))
         {
-            let is_here = all
-                .copies
-                .iter()
-                .any(|it| is_online(it.worker) && it.copy.as_ref().is_some_and(|copy| copy.name == volume.name));
+            let is_whole = |copy: &VolumeCopy| copy.name == volume.name && copy.role() != CopyRole::Partial;
+            let is_here = all.copies.iter().any(|it| is_online(it.worker) && it.copy.as_ref().is_some_and(is_whole));
             if !is_online(volume.home) && volume.attempt > 0 {
                 return Ok(true);
             }
