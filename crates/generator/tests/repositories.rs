@@ -321,3 +321,22 @@ fn a_path_may_lead_to_another_repository_on_each_worker_once_that_is_accepted() 
     assert_eq!(expected(&mut cluster, "db/0"), ["aa", "bb"]);
     assert_eq!(expected(&mut cluster, "db/1"), ["bb"]);
 }
+
+#[test]
+fn backups_that_keep_failing_do_not_extend_the_deadline_of_an_update() {
+    let mut cluster = Cluster::new(NEWEST);
+    // This version does not become healthy, so there is none to roll back to.
+    cluster.deploy("db", 1, "/nas");
+    let step = json!({"task": {"command": ["db", "2"]}, "options": {"volumes": ["data"]}});
+    let env = json!([{"name": "RESTIC_PASSWORD", "value": "p"}]);
+    let backup = json!({"repository": "/nas", "precedes_updates": true, "env": env});
+    let spec = json!({"name": "db", "steps": [step], "service": {"count": 1}, "backup": backup});
+    cluster.send(json!({"put_job": {"spec": spec}})).unwrap();
+    for _ in 0..7 {
+        let task = cluster.start_backup("db/0");
+        cluster.end(&task, "REASON_EXITED", 1);
+        cluster.wait(Duration::from_secs(60));
+    }
+    let job = cairn_state::job::find(&cluster.0.view().1, "db").unwrap().unwrap();
+    assert_eq!(job.status.unwrap_or_default().halted, "no progress within 300 s: db/backup-0 failed: its words");
+}

@@ -297,7 +297,11 @@ fn continue_update(apply: &mut Apply<'_>, volume: &Volume, task: u64, error: Opt
     let spec = job::version(&apply.rows, &job.name, job.version)?.unwrap_or_default();
     let awaited = awaited(&apply.rows, &job, &spec)?;
     let Some(rollout) = job.rollout.as_mut().filter(|rollout| rollout.backup_after.is_some()) else { return Ok(()) };
-    rollout.progress_ms = apply.head.cluster_time_ms;
+    // An update that cannot roll back halts only at its deadline, which scheduled backups must not postpone for ever.
+    let has_failed = !rollout.hook_error.is_empty() && !awaited.is_empty();
+    if !has_failed || !apply.has(format::REPOSITORIES) {
+        rollout.progress_ms = apply.head.cluster_time_ms;
+    }
     if let Some(error) = error
         && rollout.backup_after < Some(task)
         && awaited.iter().any(|other| other.name == volume.name)
