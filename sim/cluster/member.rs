@@ -85,7 +85,8 @@ impl Member {
 
     /// Its current address.
     pub fn address(&self) -> Address {
-        self.host.address(self.moves.load(Ordering::Relaxed))
+        // An aim may add a move to those that were drawn. Clients know no address beyond these.
+        self.host.address(self.moves.load(Ordering::Relaxed).min(MOVES_MAX))
     }
 
     /// Its ingress address, if the plan has objects.
