@@ -48,11 +48,11 @@ impl Plan {
         ];
         write_those_that_hold(f, &switches)?;
         writeln!(f, "log: {:?}, {:?}, snapshots in chunks of {} bytes", self.retention, self.flow, self.chunk_bytes)?;
-        let quota = self.keys_quota.map_or("default".into(), |bytes| format!("{bytes} bytes"));
+        let quota = self.keys_quota.map_or("the default quota".into(), |bytes| format!("a quota of {bytes} bytes"));
         let Self { history, events_max, entry_reads, .. } = self;
         writeln!(
             f,
-            "store: quota {quota}, history {history:?}, events in a batch {events_max}, bytes read by an entry {entry_reads}"
+            "store: {quota}, history {history:?}, events in a batch {events_max}, bytes read by an entry {entry_reads}"
         )
     }
 
