@@ -197,7 +197,7 @@ pub(crate) fn report_backup(it: &Source<'_, '_>) -> ReportBackup {
     let runs_restic = |row: &Task| cairn_model::rules::backup::work(row).is_some() && task::current(row).is_some();
     let found = it.row(Table::Tasks, runs_restic);
     let report = BackupReport {
-        number: found.backup_report.as_ref().map_or(0, |report| report.number) + it.below(3),
+        number: found.backup_report.as_ref().map_or(0, |report| report.number).saturating_add(it.below(3)),
         repository_id: it.text(&["", "aa", "aa", "bb"]),
         is_captured: it.one_in(2),
         waits_for: it.rarely(4, || "PID 1 on w1".into()),
