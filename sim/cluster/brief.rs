@@ -35,7 +35,10 @@ impl Cluster {
                 self.inflict(fault).await;
             }
         };
-        self.alongside("brief faults", body, inflict).await
+        let result = self.alongside("brief faults", body, inflict).await;
+        // A node that the last fault has restarted may not listen yet.
+        sleep(SPAN_MAX).await;
+        result
     }
 
     /// Runs the drill of another cluster, whose nodes the drill itself starts. Its hosts are frozen or cut off briefly.
