@@ -65,6 +65,18 @@ enum Place<'a> {
     },
 }
 
+impl<'a> Place<'a> {
+    /// The instance that is to serve for now.
+    fn relies_on(self) -> Option<&'a Seen> {
+        match self {
+            Self::Serving { kept } | Self::Proving { kept, .. } => Some(kept),
+            Self::Unplaced { old, .. } | Self::Outdated { old } => Some(old),
+            Self::Starting { old, .. } => old,
+            Self::Vacant | Self::Awaited { .. } | Self::Fenced { .. } => None,
+        }
+    }
+}
+
 /// A running instance that is to be replaced.
 pub(super) struct Move<'a> {
     pub(super) old: &'a Seen,
@@ -199,7 +211,14 @@ impl<'a> Decision<'a> {
             Place::Outdated { old } => may_begin && !is(seen, Some(old)),
             Place::Vacant | Place::Awaited { .. } | Place::Fenced { .. } => may_begin,
         };
-        view.in_place(place).filter(|seen| seen.counts()).filter(is_surplus).for_each(|seen| self.retire(seen));
+        for seen in view.in_place(place).filter(|seen| seen.counts()).filter(is_surplus) {
+            // While the place relies on an instance on trial, another version may turn out to be the sound one.
+            let rival =
+                state.relies_on().filter(|it| seen.is_healthy() && it.instance.version != seen.instance.version);
+            if rival.is_none_or(|rival| self.is_due(view.proven_at(rival))) {
+                self.retire(seen);
+            }
+        }
         match state {
             Place::Serving { .. } => {}
             Place::Proving { kept, old } => {
@@ -216,7 +235,7 @@ impl<'a> Decision<'a> {
             }
             Place::Unplaced { successor, old } => return Ok(Some(Move { old, version, stuck: Some(successor) })),
             Place::Outdated { old } if may_begin => return Ok(Some(Move { old, version, stuck: None })),
-            Place::Outdated { old } => progress.unhealthy += u32::from(!old.is_healthy()),
+            Place::Outdated { old } => self.note_kept(old, progress),
             Place::Awaited { missing } => {
                 progress.unhealthy += 1;
                 let (name, worker) = (missing.name(), self.view.cluster.title(missing.worker));
@@ -336,10 +355,19 @@ impl<'a> Decision<'a> {
         if has_begun || stuck.is_some() {
             progress.unhealthy += 1;
             progress.moving += 1;
-        } else if !old.is_healthy() {
-            progress.unhealthy += 1;
+        } else {
+            self.note_kept(old, progress);
         }
         Ok(())
+    }
+
+    /// Counts an outdated instance that stays for now, if it cannot be relied on.
+    fn note_kept(&mut self, old: &Seen, progress: &mut Progress) {
+        if !old.is_healthy() {
+            progress.unhealthy += 1;
+        } else if !self.is_due(self.view.proven_at(old)) {
+            progress.unproven += 1;
+        }
     }
 
     /// Says what a replacement waits for, if no deadline will end the wait.

@@ -355,9 +355,9 @@ impl<'a> ServiceView<'a> {
     /// Whether an instance must stay healthy for `min_healthy` before it is relied on: in an update, a revert or a
     /// restart. A rollback has nothing to prove, and neither has an instance that only moves.
     pub(super) fn is_on_trial(&self, seen: &Seen) -> bool {
-        // An update that another has replaced is no more proven for that.
-        let is_untried = seen.is_newest || seen.instance.version > self.job.good_version;
-        is_untried && self.may_roll_back || seen.is_newest && self.is_reverting() || self.is_restarting
+        // An update that was replaced or taken back is no more proven for that.
+        let is_abandoned = !seen.is_newest && seen.instance.version > self.job.good_version;
+        is_abandoned || seen.is_newest && (self.may_roll_back || self.is_reverting()) || self.is_restarting
     }
 
     pub(super) fn is_reverting(&self) -> bool {

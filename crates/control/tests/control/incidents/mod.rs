@@ -115,6 +115,11 @@ fn no_sound_instance_is_stopped_while_another_place_is_in_doubt() {
     replay("Actors Scarce Paused Resume PutHanging");
     replay("Actors Ample RollingBack PutHanging DrainWithVolumes Pause Promote PutHanging");
     replay("Actors Ample AwaitingPromotion PutHanging DrainWithVolumes Resume PowerOff PowerOff Revert BadKey");
+    replay("FixedPort Ample AwaitingPromotion BadKey Crash PutHanging BadKey");
+    replay("Plain Scarce Paused Resume PutHanging QueueTask Pause Revert");
+    replay("Volumes Ample Rolling PutHanging Crash QueueTask Revert");
+    replay("Deployment Ample Restarting PutHanging PowerOff Revert PutHanging");
+    replay("Networked Ample AwaitingPromotion PutHanging Crash Revert GoodKey");
 }
 
 #[test]
