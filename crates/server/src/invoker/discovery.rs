@@ -91,8 +91,15 @@ pub async fn discover(
     let io = &server.io;
     let mut first_failure = None;
     for is_http1 in [false, true].into_iter().skip(is_http1.into()) {
-        let endpoint = Endpoint::new(io, url, is_http1);
-        match io.clock.timeout(TIMEOUT, fetch(&endpoint, signer, server.agreed_wall(), headers.clone())).await {
+        let ask = || fetch(Endpoint::new(io, url, is_http1), signer, server.agreed_wall(), headers.clone());
+        // One broken connection shows neither that the program is down, nor that it lacks this version of HTTP.
+        let ask_twice = async {
+            match ask().await {
+                Err(_) => ask().await,
+                answer => answer,
+            }
+        };
+        match io.clock.timeout(TIMEOUT, ask_twice).await {
             Ok(Ok(found)) => {
                 return found
                     .map_err(|why| NotDiscovered { why: format!("{url}/discover: {why}"), has_answered: true });
@@ -107,7 +114,7 @@ pub async fn discover(
 
 /// The outer error says that there was no answer.
 async fn fetch(
-    endpoint: &Endpoint,
+    endpoint: Endpoint,
     signer: &Signer,
     now: WallTime,
     headers: http::HeaderMap,
