@@ -197,7 +197,10 @@ impl Rules<'_> {
         // A silent instance stays in a place that its successor serves.
         let served: BTreeSet<_> = instances.iter().filter(|task| publish::is_fit(task)).map(place).collect();
         let unfit = || instances.iter().filter(|task| !served.contains(&place(task)));
-        let hook = service::hook(self.rows, job)?.filter(|hook| hook.phase() != TaskPhase::Succeeded);
+        // A hook that was stopped before it began has no exit, and explains nothing.
+        let hook = service::hook(self.rows, job)?.filter(|hook| {
+            hook.phase() != TaskPhase::Succeeded && (!task::is_ended(hook) || last_exit(hook).is_some())
+        });
         let cause = match (unfit().find_map(|task| self.why_unfit(task, ended).transpose()), hook) {
             (Some(cause), _) => Some(cause?),
             (None, Some(hook)) if job.good_version != job.version => match task::is_ended(&hook) {

@@ -176,6 +176,19 @@ fn a_full_worker_is_a_problem_and_gets_no_new_task() {
 }
 
 #[test]
+fn a_hook_that_never_began_hides_no_problem() {
+    let mut it = Incident::new(Kind::Plain, Room::Ample);
+    it.machines.all.values_mut().for_each(|machine| machine.is_full = true);
+    it.put(Quality::Sound, 0);
+    it.until(|it| it.job().0.hook > 0);
+    it.act(Action::Stop);
+    it.put(Quality::Sound, 0);
+    it.act(Action::Pause);
+    it.wait(20_000);
+    assert_eq!(it.causes(), ["Job team:web has 0 of 3 instances healthy: it is paused"]);
+}
+
+#[test]
 fn a_move_keeps_room_on_both_workers() {
     for is_cancelled in [false, true] {
         let mut it = Incident::at(Kind::Vm, Room::Scarce, Moment::Steady);
