@@ -99,9 +99,9 @@ fn workers(scene: &Scene<'_>, doubts: &mut Doubts) {
     }
 }
 
-/// How long a node that has stopped may keep its lease.
+/// How long a node that has stopped may keep its lease. The cluster waits a tenth longer, because clocks drift.
 fn kept(scene: &Scene<'_>) -> Duration {
-    if scene.cluster.plan.keeps_tasks { KEPT_LEASE } else { Duration::ZERO }
+    if scene.cluster.plan.keeps_tasks { KEPT_LEASE.mul_f64(1.1) } else { Duration::ZERO }
 }
 
 fn attempt_status(scene: &Scene<'_>, task: &Task, attempt: &Attempt, doubts: &mut Doubts) {
