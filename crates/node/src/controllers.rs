@@ -147,6 +147,10 @@ fn decide(server: &Server, jobs: &mut Jobs, keep_time: bool) -> Result<Decided, 
     let leases = server.raft.leader_time().map(|(term, now)| server.renewals.expiry(&head, &rows, term, now));
     let leases = leases.transpose()?.unwrap_or_default();
     let mut commands = controller::expire_among(&head, &rows, jobs.services.workers.all(), leases, soon, keep_time)?;
+    // Overloaded servers make many renewals late.
+    if !jobs.services.is_overloaded {
+        commands.extend(controller::suspect_overdue(&head, jobs.services.workers.all(), &servers, soon));
+    }
     // Any entry brings the correction with it.
     if correction.is_some() && commands.is_empty() {
         commands.push(command::plain(ROOT, Kind::ExpireWorkers(v1::ExpireWorkers::default())));

@@ -15,16 +15,17 @@ use cairn_model::consensus::{Role, Status};
 use cairn_model::error::Fault;
 pub use cairn_model::history::History;
 use cairn_model::ids::NodeId;
-use cairn_model::limits::{CAUGHT_UP_WITHIN, EXPIRE_WORKERS_MAX, OUTAGE_MIN};
+use cairn_model::limits::{CAUGHT_UP_WITHIN, EXPIRE_WORKERS_MAX, OUTAGE_MIN, SUSPICIONS_MAX};
 use cairn_model::proto::etcdserverpb::alarm_request::AlarmAction;
 use cairn_model::proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{self, Member, MemberRole};
+use cairn_model::proto::v1::suspicion::Peer;
+use cairn_model::proto::v1::{self, Member, MemberRole, WorkerStatus};
 use cairn_model::rules::auth::ROOT;
 use cairn_model::table::Read;
 use cairn_model::time::{ClusterTime, WallTime};
 use cairn_state::table::View;
-use cairn_state::{calendar, command, format, kv, lease, member, session, tuple, worker, workflow};
+use cairn_state::{calendar, command, format, kv, lease, member, service, session, tuple, worker, workflow};
 
 pub use self::history::{Historian, own_history};
 pub use self::renewals::Renewals;
@@ -82,6 +83,33 @@ pub fn expire_among<'a>(
         kinds.push(Kind::ExpireWorkers(v1::ExpireWorkers { workers }));
     }
     Ok(kinds.into_iter().map(|kind| command::plain(ROOT, kind)).collect())
+}
+
+/// Returns the command that makes suspects of the worker-only nodes whose renewals are overdue at `soon`.
+///
+/// The server that has a worker's stream usually reports it sooner. But that report is lost if the server fails too, or if
+/// a last renewal overtakes it. The worker would then get new tasks until its lease ends.
+pub fn suspect_overdue<'a>(
+    head: &v1::Head,
+    workers: impl IntoIterator<Item = &'a v1::Worker>,
+    servers: &[Member],
+    soon: ClusterTime,
+) -> Option<v1::Command> {
+    if head.format < format::SUSPICION {
+        return None;
+    }
+    let mut suspicions = Vec::new();
+    for worker in workers {
+        let is_trusted = !worker.is_suspect && worker.status() != WorkerStatus::Offline;
+        // The leader watches a server's worker by its heartbeats.
+        let is_server = servers.iter().any(|server| server.id == worker.id);
+        if is_trusted && !is_server && service::is_overdue(worker, soon) && !service::is_awaited(head, worker, soon) {
+            let peer = Some(Peer::Worker(worker.id));
+            suspicions.push(v1::Suspicion { peer, is_suspect: true, renewed_ms: worker.renewed_ms, last_index: 0 });
+        }
+    }
+    suspicions.truncate(SUSPICIONS_MAX);
+    (!suspicions.is_empty()).then(|| command::plain(ROOT, Kind::SetSuspicions(v1::SetSuspicions { suspicions })))
 }
 
 /// Returns the command that assigns tasks to workers, or `None` if there is nothing to assign. This reads all workers
@@ -241,6 +269,28 @@ mod tests {
         let members: Vec<Member> = status.learners.iter().map(member).collect();
         promote(status, &members, VOTERS_TARGET_MAX)
             .map_or(Vec::new(), |change| change.members.iter().map(|member| member.id).collect())
+    }
+
+    #[test]
+    fn a_worker_becomes_a_suspect_if_its_renewal_is_overdue() {
+        let head = v1::Head { format: format::NEWEST, ..v1::Head::default() };
+        let online =
+            |id| v1::Worker { id, status: WorkerStatus::Online.into(), renewed_ms: 1_000, ..Default::default() };
+        let workers = [
+            online(1),
+            online(2),
+            v1::Worker { renewed_ms: 1_001, ..online(3) },
+            v1::Worker { lease_ms: 300_000, ..online(4) },
+            v1::Worker { is_suspect: true, ..online(5) },
+            v1::Worker { status: WorkerStatus::Offline.into(), ..online(6) },
+        ];
+        let servers = [Member { id: 1, ..Member::default() }];
+        assert_eq!(suspect_overdue(&head, &workers, &servers, ClusterTime(5_999)), None);
+
+        let suspicion =
+            v1::Suspicion { peer: Some(Peer::Worker(2)), is_suspect: true, renewed_ms: 1_000, last_index: 0 };
+        let command = suspect_overdue(&head, &workers, &servers, ClusterTime(6_000)).unwrap();
+        assert_eq!(command.kind, Some(Kind::SetSuspicions(v1::SetSuspicions { suspicions: vec![suspicion] })));
     }
 
     #[test]

@@ -30,13 +30,13 @@ use cairn_model::proto::v1::suspicion::Peer;
 use cairn_model::proto::v1::watch_reply::Kind;
 use cairn_model::proto::v1::{self, LookEnd, MemberRole, RenewWorker, WatchReply, WatchRequest};
 use cairn_model::rules::format::SHARED_RENEWALS;
-use cairn_model::time::Monotonic;
+use cairn_model::time::{ClusterTime, Monotonic};
 use cairn_model::wire::Wire as _;
 use cairn_raft::transport::REMOVED;
 use cairn_server::worker_renewals::WorkerRenewals;
 use cairn_server::{Caller, Server, desired, internal};
 use cairn_state::feed::Subscription;
-use cairn_state::{credential, member, network, task, volume, worker};
+use cairn_state::{credential, member, network, service, task, volume, worker};
 use futures_util::stream::{self, BoxStream};
 use tonic::{Request, Response, Status, Streaming};
 use xxhash_rust::xxh3::xxh3_64;
@@ -183,7 +183,9 @@ impl Watching {
                 self.look(Some(number))?;
                 let next = clock.now().max(self.heard + Duration::from_millis(self.end.period_ms.into()));
                 self.overdue_at = Some(next + SUSPICION_SILENCE);
-                if self.row.as_ref().is_some_and(|row| row.is_suspect) {
+                // The leader suspects a worker that asks and does not renew its lease.
+                let now = ClusterTime(self.server.reader.shared_view().map_err(internal)?.0.cluster_time_ms);
+                if self.row.as_ref().is_some_and(|row| row.is_suspect && !service::is_overdue(row, now)) {
                     self.report(false);
                 }
             }

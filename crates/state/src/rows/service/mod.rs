@@ -16,7 +16,7 @@ use cairn_model::table::Read;
 
 pub use self::prototype::prototype;
 pub(crate) use self::prototype::unplaced;
-pub use self::reports::{is_awaited, silent_from};
+pub use self::reports::{is_awaited, is_overdue, silent_from};
 pub use self::rollout::{hook, is_retreat};
 pub(crate) use self::rollout::{is_obsolete_hook, rollback_target};
 use crate::rows::{job, publish, task};

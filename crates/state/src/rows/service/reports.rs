@@ -1,6 +1,8 @@
 //! Decides from when a worker's instances count as unreachable.
 
-use cairn_model::limits::{OUTAGE_PATIENCE, WATCHDOG_SILENCE, WORKER_SILENCE};
+use cairn_model::limits::{
+    OUTAGE_PATIENCE, WATCH_PATIENCE, WATCH_PERIOD, WATCHDOG_SILENCE, WORKER_RENEWAL, WORKER_SILENCE,
+};
 use cairn_model::proto::v1::{self, Worker};
 use cairn_model::time::ClusterTime;
 
@@ -12,6 +14,12 @@ pub fn silent_from(worker: &Worker) -> ClusterTime {
         0 => usual.max(away),
         watched => usual.max(away.min(ClusterTime(watched) + WATCHDOG_SILENCE)),
     }
+}
+
+/// Whether a worker's renewal is later than the loss of its server explains. A kept lease needs no renewal.
+pub fn is_overdue(worker: &Worker, now: ClusterTime) -> bool {
+    let due = ClusterTime(worker.renewed_ms) + WORKER_RENEWAL;
+    worker.lease_ms == 0 && now >= due + WATCH_PERIOD + WATCH_PATIENCE
 }
 
 /// Whether a worker has not been heard from since a time without a leader, and is still waited for.
