@@ -92,9 +92,13 @@ impl Cluster {
 
     /// Whether a node may look unreachable although the cluster is healed.
     pub(crate) fn may_flicker(&self) -> bool {
-        let from = TimeHandle::current().elapsed().saturating_sub(AFTERMATH);
-        let Weather { lose_permille, corrupt_per_100k, reset_per_100k, .. } = self.fair_weather();
-        lose_permille + corrupt_per_100k + reset_per_100k > 0 || !self.disturbances.since(from).is_empty()
+        self.may_have_flickered(TimeHandle::current().elapsed())
+    }
+
+    /// Whether a node may have looked unreachable at some time from `since` on.
+    pub(crate) fn may_have_flickered(&self, since: Duration) -> bool {
+        let from = since.saturating_sub(AFTERMATH);
+        !self.world.network.mishaps(from..=Duration::MAX).is_empty() || !self.disturbances.since(from).is_empty()
     }
 
     /// The plan's weather, without what makes a cluster miss its deadlines.

@@ -1,11 +1,13 @@
 //! Load: in runs with a small quota, a client that compacts the store and disarms the alarm when `NOSPACE` is raised.
 
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use cairn_model::io::RngStream;
 use cairn_sdk::client::{Client, ClientError};
+use madsim::time::TimeHandle;
 
 use super::Load;
 use super::keys::{Ask, Notes};
@@ -21,6 +23,8 @@ const COMPACTOR: u64 = 98;
 #[derive(Default)]
 pub struct Compaction {
     alarms: Mutex<Vec<Interval>>,
+    /// When it has found an alarm.
+    sightings: Mutex<Vec<Duration>>,
 }
 
 #[async_trait(?Send)]
@@ -41,6 +45,11 @@ impl Compaction {
         self.alarms.lock().unwrap().clone()
     }
 
+    /// Whether it has found an alarm during `span`. It looks about once a second.
+    pub(crate) fn has_seen_alarm(&self, span: &RangeInclusive<Duration>) -> bool {
+        self.sightings.lock().unwrap().iter().any(|at| span.contains(at))
+    }
+
     /// Polls for alarms forever. Leaves each active for a while, then compacts and disarms it.
     async fn watch(&self, client: &Client, mut rng: RngStream, notes: Notes) {
         let protocol = Protocol::Cairn(client.clone());
@@ -53,6 +62,7 @@ impl Compaction {
             if alarms.is_empty() {
                 continue;
             }
+            self.sightings.lock().unwrap().push(TimeHandle::current().elapsed());
             client.pause(Duration::from_millis(rng.range(0, 2_000))).await;
             let newest = notes.perform(&protocol, Ask::One(0, Op::Get)).await.first().map_or(0, |record| record.at);
             if newest > 0 {

@@ -28,7 +28,8 @@ const SAVES: &str = "an activation loads the last save";
 /// A sender, and its count of letters.
 pub type LetterId = (u64, u64);
 
-/// How often a letter has left a member of a group so far.
+/// How often a letter has left a member of a group so far. In this load, some member nearly always has a cause for that.
+/// `oracle/deploys` judges whether a letter leaves only for a cause.
 pub fn passes() -> u64 {
     mark::count("a letter was passed on within its group") + mark::count("a member of a group gave a letter back")
 }

@@ -2,14 +2,17 @@
 //!
 //! In every run, no message is handled twice or out of order, a singleton runs once, and a helper ends with its
 //! activation. No call fails or hangs, and every accepted message is handled, in a run without faults and in the deploys
-//! on a healed cluster, also under brief faults. Only a broken connection or a full store may lose a message there.
+//! on a healed cluster, also under brief faults. A message may be lost there only around the moment at which a connection
+//! between two actor nodes broke, or while the store is full.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use madsim::time::TimeHandle;
 
 use super::actors::SUCCESSOR;
 use super::{Evidence, Oracle, Violations};
-use crate::load::compaction::Compaction;
 use crate::load::deploys::{Deploys, POOL};
 
 /// Does not hold during the plan's faults.
@@ -29,13 +32,19 @@ struct Seen {
     excused_up_to: u64,
     /// The last number that was drawn while a node was stopping.
     last_stop: u64,
-    /// The sender and the address of each message that no handler has had.
-    unhandled: BTreeMap<u64, (u64, String)>,
+    /// The sender, the address and the time of each message that no handler has had.
+    unhandled: BTreeMap<u64, (u64, String, Duration)>,
     /// The last message that was handled, by sender and address.
     last: BTreeMap<(u64, String), u64>,
     /// The newest life that has acted under an address.
     lives: BTreeMap<String, u64>,
-    faults: Vec<(&'static str, String)>,
+    faults: Vec<(&'static str, String, Duration)>,
+}
+
+impl Seen {
+    fn fault(&mut self, promise: &'static str, what: String) {
+        self.faults.push((promise, what, TimeHandle::current().elapsed()));
+    }
 }
 
 impl Ledger {
@@ -52,13 +61,13 @@ impl Ledger {
 
     /// Notes a broken promise.
     pub fn fault(&self, promise: &'static str, what: String) {
-        self.seen().faults.push((promise, what));
+        self.seen().fault(promise, what);
     }
 
     /// Returns the id of a new message.
     pub fn send(&self, sender: u64, address: &str) -> u64 {
         let id = self.number();
-        self.seen().unhandled.insert(id, (sender, address.into()));
+        self.seen().unhandled.insert(id, (sender, address.into(), TimeHandle::current().elapsed()));
         id
     }
 
@@ -71,15 +80,14 @@ impl Ledger {
     /// The handler of `actor` has a message.
     pub fn handle(&self, id: u64, actor: &str) {
         let mut seen = self.seen();
-        let Some((sender, address)) = seen.unhandled.remove(&id) else {
-            return seen.faults.push((ONCE_IN_ORDER, format!("{actor} got message {id} twice")));
+        let Some((sender, address, _)) = seen.unhandled.remove(&id) else {
+            return seen.fault(ONCE_IN_ORDER, format!("{actor} got message {id} twice"));
         };
         // What a stopping or unreachable member of a group leaves goes to another.
         let is_for_any = address == POOL;
         let is_late = seen.last.insert((sender, if is_for_any { actor.into() } else { address }), id) > Some(id);
         if is_late && !(is_for_any && id <= seen.last_stop) {
-            seen.faults
-                .push((if is_for_any { GRACEFUL } else { ONCE_IN_ORDER }, format!("{actor} got message {id} late")));
+            seen.fault(if is_for_any { GRACEFUL } else { ONCE_IN_ORDER }, format!("{actor} got message {id} late"));
         }
     }
 
@@ -89,24 +97,28 @@ impl Ledger {
         let newest = seen.lives.entry(address.into()).or_default();
         *newest = life.max(*newest);
         if life < *newest {
-            seen.faults.push((SUCCESSOR, format!("life {life} of {address} acts after a later one")));
+            seen.fault(SUCCESSOR, format!("life {life} of {address} acts after a later one"));
         }
     }
 
     /// Forgets the failed calls and the lost messages so far, which the plan's faults explain.
     pub(crate) fn excuse_losses(&self) {
         let mut seen = self.seen();
-        seen.faults.retain(|(promise, _)| *promise != GRACEFUL);
+        seen.faults.retain(|(promise, ..)| *promise != GRACEFUL);
         seen.excused_up_to = seen.numbers;
     }
 
     /// Demands that all messages so far were handled.
     pub fn demand_all(&self) {
-        let excused_up_to = self.seen().excused_up_to;
-        let unhandled = self.seen().unhandled.clone().split_off(&(excused_up_to + 1));
-        if !unhandled.is_empty() {
-            self.fault(GRACEFUL, format!("never handled: {unhandled:?}"));
+        let seen = &mut *self.seen();
+        for (id, (_, address, sent)) in seen.unhandled.range(seen.excused_up_to + 1..) {
+            seen.faults.push((GRACEFUL, format!("message {id} to {address} was never handled"), *sent));
         }
+    }
+
+    /// Forgets the failed calls and the lost messages of the moments that have an excuse.
+    pub(crate) fn excuse_moments(&self, has_excuse: impl Fn(Duration) -> bool) {
+        self.seen().faults.retain(|(promise, _, at)| *promise != GRACEFUL || !has_excuse(*at));
     }
 }
 
@@ -115,12 +127,9 @@ pub struct Promises;
 
 impl Oracle for Promises {
     fn at_end(&self, evidence: &Evidence<'_>, violations: &Violations) {
-        // No actor starts while the keys exceed their quota, and the simulated operator is slow to make room.
-        let was_full = !evidence.loads.get::<Compaction>().alarms().is_empty();
-        let is_healed = !evidence.plan.beyond_budget && evidence.plan.weather.reset_per_100k == 0 && !was_full;
-        for (promise, what) in &evidence.loads.get::<Deploys>().ledger.seen().faults {
-            if *promise != GRACEFUL || is_healed {
-                violations.add(promise, what.clone());
+        for (promise, what, at) in &evidence.loads.get::<Deploys>().ledger.seen().faults {
+            if *promise != GRACEFUL || !evidence.plan.beyond_budget {
+                violations.add(promise, format!("{what}, at {at:.1?}"));
             }
         }
     }

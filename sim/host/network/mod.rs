@@ -169,6 +169,8 @@ struct State {
     busy: BTreeMap<(HostId, HostId), Instant>,
     /// Raft messages to replay, each with its due time. They use whichever connection exists then.
     ghosts: BTreeMap<(HostId, HostId), Vec<(Instant, Bytes)>>,
+    /// When the weather has broken a connection or spoilt a message, and between which hosts; the oldest first.
+    mishaps: Vec<(Duration, [HostId; 2])>,
     wiretap: Option<Wiretap>,
     ports: u16,
     bound: u64,
@@ -250,6 +252,7 @@ impl SimNetwork {
             draws: BTreeMap::new(),
             busy: BTreeMap::new(),
             ghosts: BTreeMap::new(),
+            mishaps: Vec::new(),
             wiretap: None,
             ports: 40_000,
             bound: 0,
@@ -415,6 +418,17 @@ impl SimNetwork {
         self.state.lock().unwrap().counts
     }
 
+    /// The pairs of hosts between which the weather has broken a connection or spoilt a message during `span`.
+    pub(crate) fn mishaps(&self, span: RangeInclusive<Duration>) -> BTreeSet<[HostId; 2]> {
+        let state = self.state.lock().unwrap();
+        let recent = state.mishaps.iter().rev().take_while(|(at, _)| at >= span.start());
+        recent.filter(|(at, _)| span.contains(at)).map(|(_, hosts)| *hosts).collect()
+    }
+
+    fn note_mishap(&self, from: HostId, to: HostId) {
+        self.state.lock().unwrap().mishaps.push((self.time.elapsed(), [from, to]));
+    }
+
     fn is_cut(&self, from: HostId, to: HostId) -> bool {
         self.state.lock().unwrap().cuts.get(&(from, to)).is_some_and(|cuts| *cuts > 0)
     }
@@ -522,6 +536,7 @@ impl SimNetwork {
     /// Flips a bit of a gRPC message, or truncates it.
     fn corrupt(&self, from: HostId, to: HostId, message: &[u8]) -> Bytes {
         self.state.lock().unwrap().counts.corrupted += 1;
+        self.note_mishap(from, to);
         let body = message.len() - 5;
         let mut bytes = message.to_vec();
         if body > 0 && self.draw(from, to, 4) > 0 {

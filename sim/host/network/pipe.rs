@@ -284,6 +284,7 @@ impl Sender {
         let is_fragile = fragile_path.as_ref().is_some_and(|path| network.is_fragile(*from, *to, path));
         let reset = network.reset(*from, *to) || is_fragile && network.draw(*from, *to, 1000) < FRAGILE_FRAMES_PERMILLE;
         if reset {
+            network.note_mishap(*from, *to);
             self.cut_off(Duration::ZERO);
         }
         reset
@@ -357,6 +358,7 @@ impl Sender {
             network.state.lock().unwrap().ghosts.entry((from, to)).or_default().push((at, message.clone()));
         }
         if queued.is_none() || deaf || cut || network.draw(from, to, 1000) < weather.lose_permille {
+            network.note_mishap(from, to);
             network.state.lock().unwrap().counts.lost += 1;
             deliveries.clear();
         }

@@ -164,6 +164,7 @@ async fn call(
         let is_fragile = network.is_fragile(to, from, &path);
         if is_fragile && network.draw(to, from, 1000) < FRAGILE_CALLS_PERMILLE {
             sometimes!("a call broke just after its effect");
+            network.note_mishap(to, from);
             return;
         }
         let (parts, body) = response.into_parts();

@@ -3,6 +3,7 @@
 
 mod shop;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
@@ -16,7 +17,9 @@ use madsim::runtime::NodeHandle;
 pub(crate) use self::shop::POOL;
 use self::shop::{CARTS, Defect, Hop, LEADER, SHELF, Sender};
 use super::Load;
+use super::compaction::Compaction;
 use crate::cluster::{CLIENT_TIMEOUT, Cluster};
+use crate::host::network::HostId;
 use crate::host::timer::{sleep, timeout};
 use crate::host::world::{Down, Host};
 use crate::oracle::deploys::{GRACEFUL, Ledger, TRIAL};
@@ -31,6 +34,8 @@ const STEPS_MIN: usize = 6;
 const HEALED_DEPLOYS: Duration = Duration::from_secs(20);
 /// The time for the actors to handle what was accepted.
 const WORKED_OFF: Duration = Duration::from_secs(8);
+/// A call may fail this long after its cause, and a message may be lost this long after it was sent.
+const CALL_MAX: Duration = Duration::from_secs(10);
 const SHELVES: usize = 48;
 /// Three times the pause before actors move, which docs/reference/actors.md gives as 20 s.
 const SPREAD_MAX: Duration = Duration::from_secs(60);
@@ -42,6 +47,8 @@ pub struct Deploys {
     pub ledger: Arc<Ledger>,
     /// The customers' node, and those of the application.
     nodes: Mutex<Vec<Node>>,
+    /// Of all nodes that were ever started.
+    hosts: Mutex<BTreeSet<HostId>>,
     is_over: AtomicBool,
     itself: OnceLock<Weak<Self>>,
 }
@@ -93,6 +100,7 @@ impl Deploys {
     /// Starts a node; without a version, that of the customers. `None` if the load has ended first.
     async fn boot(&self, cluster: &Cluster, version: Option<(Defect, Duration)>, goes_on: &GoesOn) -> Option<Node> {
         let host = cluster.world.host();
+        self.hosts.lock().unwrap().insert(host.id);
         while goes_on() || cluster.plan.is_undisturbed() {
             let ((io, handle), ledger) = (host.boot(), self.ledger.clone());
             let client = Client::new(cluster.plan.admit(io.clone()), &cluster.endpoints, CLIENT_TIMEOUT);
@@ -161,6 +169,15 @@ impl Deploys {
             }
         }
         Ok(())
+    }
+
+    /// Whether a connection between two actor nodes broke around `at`, or the keys exceeded their quota. No actor starts
+    /// then, and the simulated operator is slow to make room.
+    fn may_lose_messages(&self, run: &Run, at: Duration) -> bool {
+        let (span, hosts) = (at.saturating_sub(CALL_MAX)..=at + CALL_MAX, self.hosts.lock().unwrap());
+        let is_own = |pair: &[HostId; 2]| pair.iter().all(|host| hosts.contains(host));
+        run.loads.get::<Compaction>().has_seen_alarm(&span)
+            || run.cluster.world.network.mishaps(span).iter().any(is_own)
     }
 
     /// Deploys for a while on the healed cluster.
@@ -304,6 +321,7 @@ impl Load for Deploys {
             node.system.on_dead_letter(drop);
             node.host.down(Down::Kill);
         }
+        self.ledger.excuse_moments(|at| self.may_lose_messages(run, at));
         Ok(())
     }
 }

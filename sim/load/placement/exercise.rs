@@ -15,6 +15,7 @@ use cairn_model::proto::v1::{
 };
 use cairn_sdk::client::{Client, ClientError};
 use cairn_state::task;
+use madsim::time::TimeHandle;
 
 use super::{Submitter, gpus};
 use crate::cluster::Cluster;
@@ -206,11 +207,10 @@ async fn rebalance(submitter: &mut Submitter, cluster: &Cluster, workers: &[u64]
         reaches(&client, *id, TaskPhase::Stopped).await?;
     }
     // No instance moves to a worker that is a suspect at that moment.
-    let mut may_stay = cluster.may_flicker();
+    let began = TimeHandle::current().elapsed();
     client.control_job(SERVICE, Verb::Rebalance).await.map_err(failed)?;
     let after = settled(&client).await?;
-    may_stay |= cluster.may_flicker();
-    if before.len() != 1 || after.len() != 2 && !may_stay {
+    if before.len() != 1 || after.len() != 2 && !cluster.may_have_flickered(began) {
         return Err(format!("a rebalance has moved two instances from the workers {before:?} to {after:?}"));
     }
     client.stop_job(SERVICE, true).await.map(drop).map_err(failed)
