@@ -1,16 +1,21 @@
-//! Nothing stays that is no longer needed: no hold, reserve, removed job, copy of a volume or expired lease, and no task
-//! of a stopped job.
+//! Nothing stays that is no longer needed: no hold, reserve, removed job, copy of a volume, expired lease or idle
+//! session, and no task of a stopped job.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use cairn_model::error::Fault;
+use cairn_model::limits::SESSION_TTL;
 use cairn_model::proto::v1::CopyRole;
 use cairn_model::proto::v1::hold::Cause;
+use cairn_model::table::{Read as _, Table};
 use cairn_model::time::ClusterTime;
 use cairn_state::lease;
+use cairn_state::table::ALL;
 
 use super::{Doubts, Needs, PROMPT, SOON, Scene};
 use crate::oracle::key_leases::KeyLeases;
+use crate::oracle::sessions::Sessions;
 
 const NONE_LEFT: &str = "nothing is left over";
 
@@ -54,7 +59,19 @@ pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault>
             raise(SOON, format!("the workers {:?} keep room for a move of {}", volume.reserves_on, volume.name));
         }
     }
-    leases(scene, doubts)
+    leases(scene, doubts)?;
+    sessions(scene, doubts)
+}
+
+fn sessions(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {
+    let watched = scene.cluster.watch.state();
+    scene.rows.scan(Table::Sessions, ALL, &mut |key, _| {
+        let id = u64::from_be_bytes(key.try_into().expect("a session's key is its id"));
+        if watched.oracles.get::<Sessions>().idle(id).is_some_and(|idle| idle > SESSION_TTL) {
+            doubts.raise(NONE_LEFT, Needs::Quorum, SOON, format!("session {id} is idle, and is still there"));
+        }
+        Ok(ControlFlow::Continue(()))
+    })
 }
 
 fn leases(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {

@@ -8,10 +8,12 @@
 //! |---|---|
 //! | `statuses` | each status is true |
 //! | `stops` | each stop has a cause, and reaches its program |
+//! | `pace` | an update replaces few instances at once |
 //! | `work` | accepted work goes on, or is listed as a problem |
 //! | `leftovers` | nothing stays that is no longer needed |
 
 mod leftovers;
+mod pace;
 mod statuses;
 mod stops;
 mod work;
@@ -72,6 +74,8 @@ pub(crate) struct Audit {
     since: BTreeMap<String, Duration>,
     /// The tasks and attempts whose stops were judged.
     judged: BTreeSet<(u64, u64)>,
+    /// By job.
+    paces: BTreeMap<String, pace::Pace>,
     term: u64,
     /// When the last audit ran, and the doubts that had been open for a while and that nothing excuses.
     pub(crate) last: (Duration, Vec<String>),
@@ -118,6 +122,7 @@ impl Audit {
         let (scene, mut doubts) = (Scene::read(cluster, &head, &rows)?, Doubts::default());
         statuses::audit(&scene, &mut doubts)?;
         stops::audit(&scene, &mut doubts, &mut self.judged)?;
+        pace::audit(&scene, &mut self.paces)?;
         work::audit(&scene, &mut doubts)?;
         leftovers::audit(&scene, &mut doubts)?;
         if std::mem::replace(&mut self.term, head.applied_term) != head.applied_term {

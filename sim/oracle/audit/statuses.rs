@@ -66,8 +66,9 @@ fn workers(scene: &Scene<'_>, doubts: &mut Doubts) {
             // Only the server that has a worker's stream sees it close.
             let went_off = scene.now - host.off_for().unwrap_or_default();
             let was_watched = scene.could_work(Needs::Quorum, went_off.saturating_sub(PROMPT), false);
-            if status == WorkerStatus::Online && !worker.is_suspect && (was_watched || place < scene.cluster.plan.nodes)
-            {
+            // The loss of a server allows more time than its worker stays online, but the leader suspects it all the same.
+            let is_due = place < scene.cluster.plan.nodes || status == WorkerStatus::Online && was_watched;
+            if is_due && !worker.is_suspect {
                 doubts.raise(WORKERS, Needs::Quorum, PROMPT, format!("worker {id} is off, and is no suspect"));
             }
             if status != WorkerStatus::Offline {

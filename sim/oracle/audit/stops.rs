@@ -30,15 +30,27 @@ const RESTART_AFTER: Duration = Duration::from_secs(20);
 /// The pause between the withdrawal of an address and the stop.
 const RETIRE_PAUSE: Duration = Duration::from_secs(10);
 
-/// When users last gave orders that may stop an instance.
+/// When users gave orders that may stop an instance.
 #[derive(Default)]
 pub(crate) struct Orders {
     last: Index,
-    by_job: BTreeMap<String, Duration>,
-    /// Of those that name a worker, a volume or a network.
+    by_job: BTreeMap<String, Vec<Duration>>,
+    /// The last of those that name a worker, a volume or a network.
     other: Duration,
     /// A client has changed a key in which an address is published.
     pub(super) has_written_address: bool,
+}
+
+impl Orders {
+    /// How many orders have named a job, from `from` on.
+    pub(super) fn count_since(&self, job: &str, from: Duration) -> usize {
+        self.by_job.get(job).map_or(0, |times| times.iter().rev().take_while(|at| **at >= from).count())
+    }
+
+    /// How many orders have named a job, and when the last one came that named none.
+    pub(super) fn epoch(&self, job: &str) -> (usize, Duration) {
+        (self.count_since(job, Duration::ZERO), self.other)
+    }
 }
 
 impl Oracle for Orders {
@@ -70,7 +82,7 @@ impl Oracle for Orders {
                 }
                 _ => continue,
             };
-            self.by_job.insert(job, applied.at);
+            self.by_job.entry(job).or_default().push(applied.at);
         }
     }
 }
@@ -178,14 +190,14 @@ fn has_cause(scene: &Scene<'_>, task: &Task, instance: &Instance, process: &Proc
     let from = since.saturating_sub(AFTERMATH);
     let watched = scene.cluster.watch.state();
     let orders = watched.oracles.get::<Orders>();
-    let was_ordered = orders.other >= from || orders.by_job.get(&job.name).is_some_and(|at| *at >= from);
+    let was_ordered = orders.other >= from || orders.count_since(&job.name, from) > 0;
     let was_disturbed = !scene.cluster.disturbances.since(from).is_empty();
     // Broken connections can keep a worker silent until a stand-in starts. That gives way when the worker is heard again.
     let is_original = |other: &Task| {
         let stays = other.instance.as_ref().is_some_and(|it| it.place == instance.place && it.retired_ms == 0);
         other.job == task.job && other.id < task.id && stays && !other.stop_wanted
     };
-    if scene.cluster.may_flicker() && scene.assigned().any(|(other, _)| is_original(other)) {
+    if scene.cluster.may_have_flickered(from) && scene.assigned().any(|(other, _)| is_original(other)) {
         return Ok(true);
     }
     Ok(!is_current || is_rolling || depends_on_others || was_ordered || was_disturbed || process.fell_silent.is_some())

@@ -15,7 +15,7 @@ use cairn_model::time::ClusterTime;
 use cairn_state::table::{self, ALL};
 use cairn_state::{calendar, job, task};
 
-use super::{Doubts, Needs, PROMPT, SOON, Scene, title};
+use super::{Doubts, Needs, Orders, PROMPT, SOON, Scene, title};
 
 const IDLE: &str = "work does not wait for an idle worker";
 const GOES_ON: &str = "work goes on, or is listed as a problem";
@@ -128,7 +128,9 @@ fn of_service(
     let running = tasks.iter().filter(is_running).count();
     let is_settled = job.good_version == job.version && !job.paused && scene.workers.iter().all(|it| !it.drain_wanted);
     if is_settled && !service.on_all_workers && running > service.count as usize {
-        let what = format!("{name} has {running} instances, not {}, after {} changes", service.count, job.changes);
+        // A restart or a rebalance has more instances while it lasts, so each order gives the service time anew.
+        let orders = scene.cluster.watch.state().oracles.get::<Orders>().epoch(&job.name);
+        let what = format!("{name} has more than {} instances, after the orders {orders:?}", service.count);
         doubts.raise(GOES_ON, Needs::AllMachines, SHORTFALL_MAX, what).unless_listed = Some(job.name.clone());
     }
 }
