@@ -128,6 +128,11 @@ impl SimLauncher {
         self.volumes.lock().get(volume).is_some_and(|it| it.manifest.role() == cairn_model::proto::v1::CopyRole::Active)
     }
 
+    /// What a VM was like when the memory was saved that its next start loads.
+    pub(crate) fn saved_shape(&self, volume: &str) -> Option<cairn_model::proto::v1::Shape> {
+        self.volumes.lock().get(volume)?.manifest.saved_memory()?.1.cloned()
+    }
+
     /// The copies of volumes on its disk.
     pub(crate) fn copies(&self) -> Vec<VolumeCopy> {
         self.volumes.copies().expect("listing never fails").into_iter().map(|(copy, _)| copy).collect()

@@ -30,7 +30,7 @@ const NETWORK: &str = "boxes";
 const PORT: u16 = 8_080;
 const ENDS: &str = "sim 3000 0";
 const COMMAND_MAX: Duration = Duration::from_secs(20);
-const SETTLED_MAX: Duration = Duration::from_secs(900);
+const SETTLED_MAX: Duration = Duration::from_secs(240);
 /// These take longer than the leader's pause between two decisions.
 const SETTLED_POLLS: u32 = 5;
 const UNBROKEN: &str = "an update breaks neither a name nor a published port";
@@ -62,15 +62,15 @@ impl Load for Containers {
             return;
         }
         let (client, node) = run.client(CLIENT_TIMEOUT);
-        let (world, mut rng) = (run.cluster.world.clone(), run.rng("containers"));
+        let (cluster, mut rng) = (run.cluster.clone(), run.rng("containers"));
         run.background.start(&node, move |goes_on| async move {
             let (name, range) = (NETWORK.into(), "10.0.9.0/28".into());
             let _ =
                 client.create_network(NetworkSpec { name, range, is_for_containers: true, ..Default::default() }).await;
             while goes_on() {
                 let (verb, name) = (*rng.pick(VERBS), *rng.pick(&NAMES));
-                let result = timeout(COMMAND_MAX, perform(verb, name, &client, &mut rng)).await;
-                world.trace.event(format_args!("containers {verb:?} {name}: {result:?}"));
+                let result = timeout(COMMAND_MAX, perform(verb, name, &client, &cluster, &mut rng)).await;
+                cluster.world.trace.event(format_args!("containers {verb:?} {name}: {result:?}"));
                 client.pause(Duration::from_millis(rng.range(1, 2_500))).await;
             }
         });
@@ -93,6 +93,7 @@ impl Load for Containers {
 /// Puts a version, and returns its label.
 async fn put(
     client: &Client,
+    cluster: &Cluster,
     name: &str,
     command: &str,
     count: u32,
@@ -118,7 +119,7 @@ async fn put(
         FILES => (options.volumes, options.volumes_of) = (vec![FILES.into()], format!("{FILES}/0")),
         _ => (options.volumes, options.volumes_of) = (vec!["data".into()], format!("{STORE}/0")),
     }
-    add_image(client, &mut spec, rng).await?;
+    add_image(client, cluster, &mut spec, rng).await?;
     let (service, _, options) = parts(&mut spec);
     change(service, options, rng);
     client.put_job(spec, None).await.map(|_| label)
@@ -168,11 +169,17 @@ async fn order(
     client.order_volume(&format!("{job}/0"), order, |_| {}).await
 }
 
-async fn perform(verb: Verb, name: &str, client: &Client, rng: &mut RngStream) -> Result<(), ClientError> {
+async fn perform(
+    verb: Verb,
+    name: &str,
+    client: &Client,
+    cluster: &Cluster,
+    rng: &mut RngStream,
+) -> Result<(), ClientError> {
     match verb {
         Verb::Put => {
             let command = *rng.pick(&[GOOD, GOOD, SLOW, SICK, CRASHES_LATE, ENDS]);
-            put(client, name, command, rng.range(1, 5) as u32, rng, draw_keys).await.map(drop)
+            put(client, cluster, name, command, rng.range(1, 5) as u32, rng, draw_keys).await.map(drop)
         }
         Verb::Restart => client.control_job(name, control_job::Verb::Restart).await.map(drop),
         Verb::Revert => {
@@ -217,7 +224,8 @@ async fn exercise(client: &Client, cluster: &Cluster, rng: &mut RngStream) -> Re
     remove(client, &[FRONT]).await?;
     delete_volumes(client, cluster).await?;
     if !client.is_before(format::SHARED_MOVES).await? {
-        put(client, FRONT, ENDS, 1, rng, |service, _, _| service.set_restart(v1::service::Restart::OnFailure)).await?;
+        put(client, cluster, FRONT, ENDS, 1, rng, |service, _, _| service.set_restart(v1::service::Restart::OnFailure))
+            .await?;
         move_sharers(client, cluster, rng).await?;
         let patience = Patience::begin(SETTLED_MAX);
         while client.get_job(FRONT).await?.job.is_none_or(|job| job.finished.is_none()) {
@@ -242,9 +250,9 @@ async fn delete_volumes(client: &Client, cluster: &Cluster) -> Result<(), BoxErr
 /// Joins two volumes for a service that mounts both, and moves all with one order. Each start checks their data.
 async fn move_sharers(client: &Client, cluster: &Cluster, rng: &mut RngStream) -> Result<(), BoxError> {
     for name in [STORE, FILES] {
-        put(client, name, GOOD, 1, rng, |_, _, _| {}).await?;
+        put(client, cluster, name, GOOD, 1, rng, |_, _, _| {}).await?;
     }
-    put(client, SIDECAR, "sim 1000000000 0 stubborn", 1, rng, |_, options, _| mount_files(options)).await?;
+    put(client, cluster, SIDECAR, "sim 1000000000 0 stubborn", 1, rng, |_, options, _| mount_files(options)).await?;
     let home = healthy_on(client, STORE).await?;
     healthy_on(client, FILES).await?;
     move_volume(client, cluster, FILES, home, rng).await?;
@@ -316,7 +324,8 @@ async fn roll_out(
     rng: &mut RngStream,
     check: impl Fn(&Result<Calls, String>),
 ) -> Result<Calls, BoxError> {
-    let (label, patience) = (put(client, FRONT, command, 2, rng, |_, _, _| {}).await?, Patience::begin(SETTLED_MAX));
+    let (label, patience) =
+        (put(client, cluster, FRONT, command, 2, rng, |_, _, _| {}).await?, Patience::begin(SETTLED_MAX));
     let mut settled_polls = 0;
     loop {
         let reply = client.get_job(FRONT).await?;

@@ -11,7 +11,9 @@ use cairn_model::io::{BoxError, RngStream};
 use cairn_model::limits::{GUEST_MEMORY_MIN, WORKER_LEASE};
 use cairn_model::proto::v1::change_access::Change;
 use cairn_model::proto::v1::get_task::By;
-use cairn_model::proto::v1::{CreateToken, GuestPort, JobSpec, NetworkSpec, Port, VolumeOrder, volume_order};
+use cairn_model::proto::v1::{
+    CreateToken, GuestPort, Interface, JobSpec, NetworkSpec, Port, Task, Volume, VolumeOrder, Worker, volume_order,
+};
 use cairn_model::rules::vm;
 use cairn_sdk::client::{Client, ClientError};
 use cairn_state::task;
@@ -33,7 +35,7 @@ const TENANT_GUESTS: [&str; 2] = ["tenant:guest-f", "tenant:guest-g"];
 const RECORDS: &str = "/skydns/internal/cairn/";
 const COMMAND_MAX: Duration = Duration::from_secs(20);
 /// How long each phase in a healed cluster may take: an abandoned move, and pauses after failures.
-const SETTLED_MAX: Duration = Duration::from_secs(900);
+const SETTLED_MAX: Duration = Duration::from_secs(180);
 /// How long frames may be lost while all guests run.
 const CONNECTED_MAX: Duration = Duration::from_secs(15);
 
@@ -303,13 +305,13 @@ async fn running_guests(
         if !task.instance.as_ref().is_some_and(|it| it.healthy && !it.silent) || task.stop_wanted {
             let waits = client.get_task(By::Id(task.id)).await?.waiting_for;
             let why = format!("{name}: {waits}; {:?}", task.attempts.last());
-            // An update has overtaken the report of a suspend. The message names this remedy.
-            if why.contains("was saved with") {
+            // An update has overtaken the report of a suspend. The error of the start names this remedy.
+            if reply.volume.as_ref().is_some_and(|volume| has_foreign_memory(cluster, volume, &interface)) {
                 user.perform(vms::Verb::PowerOff).await?;
                 client.put_job(spec, None).await?;
             }
             let is_lost = reply.volume.as_ref().is_some_and(|volume| vms::is_lost(cluster, volume));
-            if is_lost && !waits.is_empty() || waits.contains("short by") {
+            if !waits.is_empty() && (is_lost || lacks_room(client, task).await?) {
                 continue;
             }
             return Err(why.into());
@@ -326,6 +328,26 @@ async fn running_guests(
         running.push((NetworkId(interface.network_id.into()), record["host"].as_str().unwrap_or_default().parse()?));
     }
     Ok(running)
+}
+
+/// Whether a host has the VM's memory, as it was saved at another address.
+fn has_foreign_memory(cluster: &Cluster, volume: &Volume, interface: &Interface) -> bool {
+    let address = Ipv4Addr::from(interface.address).to_string();
+    let shapes = cluster.members.iter().filter_map(|member| member.host.launcher.saved_shape(&volume.name));
+    shapes.into_iter().any(|shape| shape.network != interface.network || shape.address != address)
+}
+
+/// Whether the tasks on a worker leave too little for a VM. One with a disk can run only at that disk's home.
+async fn lacks_room(client: &Client, vm: &Task) -> Result<bool, ClientError> {
+    let home = vm.instance.as_ref().map_or(0, |instance| instance.home);
+    let wanted = task::wanted(vm);
+    let is_short = |worker: &Worker| {
+        let (capacity, used) = (worker.capacity.unwrap_or_default(), worker.used.unwrap_or_default());
+        used.cpu_milli + wanted.cpu_milli > capacity.cpu_milli
+            || used.memory_bytes + wanted.memory_bytes > capacity.memory_bytes
+    };
+    // `oracle/bounds` checks that `used` is the sum of a worker's tasks.
+    Ok(client.list_workers().await?.iter().filter(|worker| home == 0 || worker.id == home).any(is_short))
 }
 
 /// Deletes all VMs and networks. Fails while anything of them is left.

@@ -56,7 +56,8 @@ fn start(world: &Arc<World>) -> (Vec<Arc<Host>>, madsim::task::JoinHandle<Result
     }
     let (io, node) = world.host().boot();
     let client = Client::new(io, &Vec::from_iter(hosts.iter().map(|host| host.address(0))), Duration::from_secs(120));
-    let drill = Drill { authority: Authority::new(hosts.clone(), world.rng.stream("authority")), hosts, client };
+    let authority = Authority::new(hosts.clone(), world.rng.stream("authority"));
+    let drill = Drill { authority, hosts, client, is_patient: world.rng.stream("operator of sites").chance(500) };
     let (world, hosts) = (world.clone(), drill.hosts.clone());
     let drill = node.spawn(async move {
         let result = drill.run().await.map_err(|why| format!("a site does not go live: {why}"));
@@ -73,6 +74,8 @@ struct Drill {
     hosts: Vec<Arc<Host>>,
     authority: Arc<Authority>,
     client: Client,
+    /// The operator leaves it to the cluster to try again after the CA's accidents.
+    is_patient: bool,
 }
 
 fn service(name: &str, service: Service, options: TaskOptions) -> JobSpec {
@@ -129,7 +132,7 @@ impl Drill {
         });
     }
 
-    /// Waits for a condition. Meanwhile the operator asks for retries all the time, and the CA's victims die.
+    /// Waits for a condition. Meanwhile an impatient operator asks for retries all the time, and the CA's victims die.
     async fn until(&self, seconds: u64, what: &str, holds: impl Fn(&str) -> bool) -> Result<(), BoxError> {
         let mut problems = String::new();
         let mut polls = seconds / 2;
@@ -149,8 +152,10 @@ impl Drill {
             if holds(&problems) {
                 return Ok(());
             }
-            for host in [SHOP, WRONG] {
-                let _ = self.client.change_routes(Change::Retry(host.into())).await;
+            if !self.is_patient {
+                for host in [SHOP, WRONG] {
+                    let _ = self.client.change_routes(Change::Retry(host.into())).await;
+                }
             }
             sleep(Duration::from_secs(2)).await;
         }
@@ -197,7 +202,9 @@ impl Drill {
         self.client.put_job(site("web", &[SHOP, LATE, WRONG], 8_000), None).await?;
         self.until(30, "a route without a proxy is a problem", |problems| problems.contains("route_unserved")).await?;
         self.client.put_job(proxy(), None).await?;
-        self.until(200, "the shop has a certificate", |_| self.is_secure(SHOP, 0)).await?;
+        // The backoffs after two accidents are a minute and five.
+        let backoffs = if self.is_patient { 60 + SECOND_BACKOFF.as_secs() } else { 0 };
+        self.until(200 + backoffs, "the shop has a certificate", |_| self.is_secure(SHOP, 0)).await?;
         self.until(120, "a problem quotes the CA", |problems| problems.contains("late.test does not answer")).await?;
 
         // After a second failure, the backoff is five minutes.
@@ -257,7 +264,8 @@ impl Drill {
     async fn renew(&self) -> Result<(), BoxError> {
         let first_ms =
             self.authority.books().issued.iter().find(|(host, _)| host == SHOP).map_or(0, |(_, at_ms)| *at_ms);
-        self.authority.books().accidents.insert(SHOP.into(), 2);
+        // The second backoff is longer than what is left of a simulated certificate's life.
+        self.authority.books().accidents.insert(SHOP.into(), if self.is_patient { 1 } else { 2 });
         // All clocks skip the quiet part of the certificate's life.
         let skipped_ms = (first_ms + LIFE_MS * 2 / 3).saturating_sub(self.authority.now_ms());
         self.hosts.iter().for_each(|host| host.clock.step_wall(skipped_ms.cast_signed()));

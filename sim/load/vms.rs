@@ -33,7 +33,7 @@ const NAME: &str = "vm";
 /// How long a client waits for one command.
 const COMMAND_MAX: Duration = Duration::from_secs(15);
 /// How long a healed cluster may take to run the VM: an abandoned move, a hung suspend, and pauses after failures.
-const RUNNING_MAX: Duration = Duration::from_secs(900);
+const RUNNING_MAX: Duration = Duration::from_secs(180);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Verb {

@@ -119,6 +119,10 @@ impl Repositories<'_> {
         self.lock().known.insert(place_of(address));
     }
 
+    pub(crate) fn is_known(&self, address: &str) -> bool {
+        self.lock().known.contains(&place_of(address))
+    }
+
     pub(crate) fn note_accepted(&self, address: &str) {
         self.lock().accepted.insert(place_of(address));
         self.begin_pardon(address);

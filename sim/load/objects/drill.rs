@@ -105,30 +105,35 @@ impl Drill {
         }
     }
 
-    async fn request(&mut self, method: &str, path: &str, body: &Value) -> Option<Value> {
+    async fn request(&mut self, method: &str, path: &str, body: &Value) -> Option<(http::response::Parts, Value)> {
         let member = self.rng.pick(self.cluster.servers()).clone();
         let address = if path.ends_with("/send") { member.ingress() } else { member.admin() };
         let request = http::Request::builder().method(method).uri(path).header("idempotency-key", "drill");
         let answer = exchange(&self.io, &address, request, body.to_string().into()).await;
         self.cluster.world.trace.event(format_args!("drill: {path}: {answer:?}"));
-        Some(answer?.1)
+        answer
     }
 
     /// Repeats a POST until its answer has this field.
     async fn insist(&mut self, path: &str, body: &Value, field: &str) -> String {
         loop {
-            if let Some(text) = self.request("POST", path, body).await.unwrap_or_default()[field].as_str() {
+            if let Some((_, answer)) = self.request("POST", path, body).await
+                && let Some(text) = answer[field].as_str()
+            {
                 return text.into();
             }
             sleep(POLL).await;
         }
     }
 
-    /// Repeats a verb until the call has ended, or is as wanted.
-    async fn until(&mut self, id: &str, verb: Option<&str>, is_wanted: fn(&Run) -> bool) -> Run {
+    /// Waits until the call has ended, or is as wanted. The verb is sent again only while no server has accepted it.
+    async fn until(&mut self, id: &str, mut verb: Option<&str>, is_wanted: fn(&Run) -> bool) -> Run {
         loop {
-            if let Some(verb) = verb {
-                self.request("PATCH", &format!("/invocations/{id}/{verb}"), &Value::Null).await;
+            if let Some(name) = verb {
+                let answer = self.request("PATCH", &format!("/invocations/{id}/{name}"), &Value::Null).await;
+                if answer.is_some_and(|(head, _)| head.status.is_success()) {
+                    verb = None;
+                }
             }
             let found = self.client.get_run(SERVICE, id, 0).await.ok().and_then(|found| found.run);
             if let Some(run) = found.filter(|run| has_ended(run) || is_wanted(run)) {

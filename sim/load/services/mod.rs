@@ -25,7 +25,7 @@ use self::exercise::Exercises;
 use self::specs::{DB, NAMES};
 use super::Load;
 use super::users::{Users, add_user};
-use crate::cluster::{CLIENT_TIMEOUT, EXERCISE_TIMEOUT};
+use crate::cluster::{CLIENT_TIMEOUT, Cluster, EXERCISE_TIMEOUT};
 use crate::oracle::attempts::Ledger;
 use crate::oracle::recovery::RECOVERY_MAX;
 use crate::oracle::services::Addresses;
@@ -121,13 +121,13 @@ impl Load for Services {
         let favourite = *run.rng("favourite service").pick(&NAMES);
         for (id, verbs) in VERBS.into_iter().enumerate() {
             let (client, node) = run.client(CLIENT_TIMEOUT);
-            let (mut rng, world) = (run.rng(&format!("operator {id} of services")), run.cluster.world.clone());
+            let (mut rng, cluster) = (run.rng(&format!("operator {id} of services")), run.cluster.clone());
             run.background.start(&node, |goes_on| async move {
                 while goes_on() {
                     let name = if rng.chance(600) { favourite } else { *rng.pick(&NAMES) };
                     let verb = with_package(*rng.pick(verbs), has_packages, &mut rng);
-                    let done = perform(&client, name, verb, &mut rng, &world.ledger).await;
-                    world.trace.event(format_args!("service {name} {verb:?}: {done:?}"));
+                    let done = perform(&client, name, verb, &mut rng, &cluster).await;
+                    cluster.world.trace.event(format_args!("service {name} {verb:?}: {done:?}"));
                     client.pause(Duration::from_millis(rng.range(1, 9_000))).await;
                 }
             });
@@ -162,14 +162,14 @@ fn start_user(run: &Run) {
     let (io, node) = run.cluster.world.host().boot();
     let client = Client::new(io, &run.cluster.endpoints, CLIENT_TIMEOUT).as_user(USER, USER);
     let has_packages = run.cluster.plan.has_packages;
-    let (mut rng, world, watch) = (run.rng(USER), run.cluster.world.clone(), run.cluster.watch.clone());
+    let (mut rng, cluster) = (run.rng(USER), run.cluster.clone());
     run.background.start(&node, |goes_on| async move {
         while goes_on() {
             let verbs = *rng.pick(&VERBS);
             let (name, verb) = (*rng.pick(&NAMES), with_package(*rng.pick(verbs), has_packages, &mut rng));
-            let done = perform(&client, name, verb, &mut rng, &world.ledger).await;
+            let done = perform(&client, name, verb, &mut rng, &cluster).await;
             if matches!(done, Ok(()) | Err(ClientError::Rejected(Reject::NotFound(_) | Reject::Conflict(_)))) {
-                watch.violations.add("users do what they may", format!("{verb:?} of {name} gave {done:?}"));
+                cluster.watch.violations.add("users do what they may", format!("{verb:?} of {name} gave {done:?}"));
             }
             client.pause(Duration::from_millis(rng.range(1, 4_000))).await;
         }
@@ -203,13 +203,14 @@ async fn perform(
     name: &str,
     verb: Verb,
     rng: &mut RngStream,
-    ledger: &Ledger,
+    cluster: &Cluster,
 ) -> Result<(), ClientError> {
+    let ledger = &cluster.world.ledger;
     match verb {
         Verb::Put => client.put_job(specs::draw(rng, name), None).await.map(drop),
         Verb::Ship => {
             let mut spec = specs::draw(rng, name);
-            packages::add_any(client, &mut spec, rng).await?;
+            packages::add_any(client, cluster, &mut spec, rng).await?;
             client.put_job(spec, None).await.map(drop)
         }
         Verb::Plan => client.plan_job(specs::draw(rng, name)).await.map(drop),

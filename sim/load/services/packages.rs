@@ -12,11 +12,15 @@ use madsim::time::TimeHandle;
 
 use super::exercise::{Exercises, OPERATION_MAX, failed, newest, tokens};
 use super::specs::{GOOD, MANY, ONE, parts, version};
+use crate::cluster::Cluster;
+use crate::cluster::brief::AFTERMATH;
+use crate::cluster::disturbances::Scope;
 use crate::host::blobs::{DAMAGED, SLOW, SLOW_PREPARATION, SimBlobs, hash_of};
 use crate::host::timer::sleep;
 use crate::oracle::jobs::Patience;
 use crate::oracle::served::CONTENT;
 
+const STORED: &str = "an uploaded blob is on a majority";
 const SOUND: &str = "sound";
 /// Its blobs are never uploaded.
 const ABSENT: &str = "absent";
@@ -28,26 +32,39 @@ const REPAIR_MAX: Duration = Duration::from_secs(300);
 const _: () = assert!(GAP_MAX.as_secs() < SLOW_PREPARATION.as_secs());
 
 /// Gives a version a package of any kind and quality, and uploads it.
-pub(super) async fn add_any(client: &Client, spec: &mut JobSpec, rng: &mut RngStream) -> Result<(), ClientError> {
+pub(super) async fn add_any(
+    client: &Client,
+    cluster: &Cluster,
+    spec: &mut JobSpec,
+    rng: &mut RngStream,
+) -> Result<(), ClientError> {
     let quality = *rng.pick(&[SOUND, SOUND, SOUND, SLOW, DAMAGED, ABSENT]);
-    add(client, spec, quality, rng).await
+    add(client, cluster, spec, quality, rng).await
 }
 
 /// Makes a version a container.
 pub(in crate::load) async fn add_image(
     client: &Client,
+    cluster: &Cluster,
     spec: &mut JobSpec,
     rng: &mut RngStream,
 ) -> Result<(), ClientError> {
-    add_kind(client, spec, SOUND, Some(0), rng).await
+    add_kind(client, cluster, spec, SOUND, Some(0), rng).await
 }
 
-async fn add(client: &Client, spec: &mut JobSpec, quality: &str, rng: &mut RngStream) -> Result<(), ClientError> {
-    add_kind(client, spec, quality, None, rng).await
+async fn add(
+    client: &Client,
+    cluster: &Cluster,
+    spec: &mut JobSpec,
+    quality: &str,
+    rng: &mut RngStream,
+) -> Result<(), ClientError> {
+    add_kind(client, cluster, spec, quality, None, rng).await
 }
 
 async fn add_kind(
     client: &Client,
+    cluster: &Cluster,
     spec: &mut JobSpec,
     quality: &str,
     kind: Option<u64>,
@@ -75,12 +92,29 @@ async fn add_kind(
     task.env.push(EnvVar { name: CONTENT.into(), value: content });
     let is_used = |file: &File| quality != ABSENT && package.files().any(|used| used == file);
     for (file, bytes) in blobs.into_iter().filter(|(file, _)| is_used(file)) {
-        // An upload has an hour by itself.
-        let sent =
-            client.within(client.timeout(), client.send_file(&file, || std::iter::once(Ok(bytes.clone())))).await;
-        sent.unwrap_or_else(|| Err(ClientError::Unavailable("the upload does not end".into())))?;
+        upload(client, cluster, &file, bytes).await?;
     }
     options.package = Some(package);
+    Ok(())
+}
+
+/// Uploads a blob, and looks on the servers' disks whether a majority has it.
+async fn upload(client: &Client, cluster: &Cluster, file: &File, bytes: Bytes) -> Result<(), ClientError> {
+    let (began, voters) = (TimeHandle::current().elapsed(), cluster.watch.voters());
+    // An upload has an hour by itself.
+    let sent = client.within(client.timeout(), client.send_file(file, || std::iter::once(Ok(bytes.clone())))).await;
+    sent.unwrap_or_else(|| Err(ClientError::Unavailable("the upload does not end".into())))?;
+
+    let stores = cluster.servers().iter().filter_map(|member| member.host.launcher.blobs.as_deref());
+    let copies = stores.filter(|store| store.has_intact(&file.hash)).count();
+    // Such faults change the members, or take their disks away. An older format, which makes no copies, counts as one.
+    let is_promised = !cluster.disturbances.since(began.saturating_sub(AFTERMATH)).contains(&Scope::Cluster);
+    if is_promised
+        && let Some(voters) = voters
+        && copies <= voters.len() / 2
+    {
+        cluster.watch.violations.add(STORED, format!("{copies} of the voters {voters:?} have {}", file.hash));
+    }
     Ok(())
 }
 
@@ -98,7 +132,7 @@ impl Exercises {
         let label = format!("packaged {}", self.rng.bits());
         let mut spec = version(name, GOOD, &label);
         parts(&mut spec).0.update.get_or_insert_default().deadline_ms = 12_000;
-        add(&self.client, &mut spec, quality, &mut self.rng).await.map_err(failed)?;
+        add(&self.client, &self.cluster, &mut spec, quality, &mut self.rng).await.map_err(failed)?;
         Ok((self.put(spec).await?, label))
     }
 

@@ -1,6 +1,7 @@
 //! An operator on call, once the cluster is healed: compares the list of problems with what really restores, and follows
 //! the remedies that it names.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_model::error::Reject;
@@ -8,12 +9,14 @@ use cairn_model::io::restic::LOCK_EXPIRY;
 use cairn_model::io::{BoxError, RngStream};
 use cairn_model::limits::DATA_SHARES;
 use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{BackupVerb, MaintainRepository, MaintenanceMode, RunBackup, Task, TaskPhase};
+use cairn_model::proto::v1::{
+    BackupVerb, CopyRole, MaintainRepository, MaintenanceMode, RunBackup, Task, TaskPhase, VolumeCopy,
+};
 use cairn_model::rules::backup::{job_of, work};
 use cairn_sdk::client::{Client, ClientError};
 
 use super::{BANK, await_end, finish, note_reported, policy, request, stop_tasks};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Member};
 use crate::host::storage::{Mishap, SPEED};
 use crate::host::timer::sleep;
 use crate::oracle::attempts::Ledger;
@@ -43,10 +46,16 @@ pub(super) async fn of_bank(client: &Client, cluster: &Cluster, address: &str) -
     ledger.repositories().end_pardon(address, true);
     let audit = Audit { client, cluster, ledger, address, owner: &format!("{BANK}/0") };
     let began = ledger.repositories().now();
-    // The bank may have no volume, or no backup.
+    let volumes = client.list_volumes().await?.volumes;
+    let volume = volumes.into_iter().find(|it| it.owner() == audit.owner && !it.is_deleted).map(|it| it.name);
+    let has_volume = |member: &Arc<Member>| {
+        let is_of_bank = |copy: &VolumeCopy| Some(&copy.name) == volume.as_ref() && copy.role() == CopyRole::Active;
+        member.host.launcher.copies().iter().any(is_of_bank)
+    };
+    let has_backups = ledger.repositories().is_known(address) && cluster.staying().any(has_volume);
     match client.maintain_repository(audit.request(MaintenanceMode::ReadAll)).await {
         Ok(id) => check_exited(&await_end(client, id).await?)?,
-        Err(ClientError::Rejected(Reject::Conflict(_) | Reject::NotFound(_))) => return Ok(()),
+        Err(ClientError::Rejected(Reject::Conflict(_) | Reject::NotFound(_))) if !has_backups => return Ok(()),
         Err(error) => return Err(error.into()),
     }
     sometimes!("a repository was audited after its mishaps");
