@@ -102,6 +102,10 @@ pub const NAMED_PERMISSIONS: u32 = 9;
 pub const REPOSITORIES: u32 = 10;
 /// The first format in which the failed move of one volume ends the moves of the volumes that are linked to it.
 pub const LINKED_FAILURES: u32 = 10;
+/// The first format in which only a VM gets its job's disk, and not a service that has taken the VM's name.
+pub const OWN_DISKS: u32 = 10;
+/// The first format in which a run that is refused stops no waiting run of an older version.
+pub const CLEAN_REFUSALS: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -309,7 +309,7 @@ impl<'a> ServiceView<'a> {
             (Version::Good, Some(good)) => (self.job.good_version, good),
             _ => (self.job.version, self.spec),
         };
-        let mut task = service::prototype(self.cluster.rows, self.job, number, spec, place)?;
+        let mut task = service::prototype(self.cluster.head, self.cluster.rows, self.job, number, spec, place)?;
         volume::attach(self.cluster.rows, &mut task)?;
         Ok(task)
     }

@@ -114,7 +114,7 @@ fn admit<'a>(row: &Job, spec: &JobSpec, request: &'a ControlJob) -> Result<(), R
 }
 
 fn trigger(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec) -> Result<Result<u64, Reject>, Fault> {
-    runs::supersede(apply, &job.name, job.version)?;
+    runs::supersede(apply, spec, job.version)?;
     if !spec.overlap
         && let Some(run) = rows::job::runs::live(&apply.rows, &job.name)?.first()
     {

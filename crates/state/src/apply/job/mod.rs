@@ -82,7 +82,7 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
     let runs_now = spec.schedule.is_empty() && spec.service.is_none();
     // Ending the last run of a job that is being removed would delete the row that was read above.
     if runs_now && found.as_ref().is_some_and(|job| !job.removed) {
-        runs::supersede(apply, &spec.name, version + u64::from(!is_same))?;
+        runs::supersede(apply, spec, version + u64::from(!is_same))?;
     }
     if runs_now
         && !spec.overlap

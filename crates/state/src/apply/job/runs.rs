@@ -167,7 +167,8 @@ pub(super) fn stop(apply: &mut Apply<'_>, job: &str, run: &JobRun) -> Result<(),
 }
 
 /// Stops the runs of other versions than `version` that only wait for a worker, so that they block no corrected one.
-pub(super) fn supersede(apply: &mut Apply<'_>, job: &str, version: u64) -> Result<(), Fault> {
+/// `spec` is that version.
+pub(super) fn supersede(apply: &mut Apply<'_>, spec: &JobSpec, version: u64) -> Result<(), Fault> {
     if !apply.has(format::ROLLOUTS) {
         return Ok(());
     }
@@ -177,7 +178,9 @@ pub(super) fn supersede(apply: &mut Apply<'_>, job: &str, version: u64) -> Resul
         let since = ClusterTime(task.submitted_ms.max(task.not_before_ms).max(ended_ms));
         task.phase() == TaskPhase::Pending && now.since(since) >= UNPLACEABLE_AFTER
     };
-    for run in live(&apply.rows, job)?.into_iter().filter(|run| run.version != version) {
+    let (job, runs) = (&*spec.name, live(&apply.rows, &spec.name)?);
+    let mut waiting = Vec::new();
+    for run in runs.iter().filter(|run| run.version != version) {
         let begun = run.steps.iter().filter(|step| step.task > 0 && outcome(step).is_none());
         let tasks: Vec<_> =
             begun.map(|step| rows::task::find(&apply.rows, TaskId(step.task))).collect::<Result<_, _>>()?;
@@ -189,10 +192,17 @@ pub(super) fn supersede(apply: &mut Apply<'_>, job: &str, version: u64) -> Resul
             continue;
         }
         if !has_workflow && tasks.iter().flatten().all(is_unplaceable) {
-            sometimes!("a run that fitted nowhere gave way to a newer version");
-            event::note_job(apply, job, EventDetail::JobRunSuperseded { run: run.run, version: run.version })?;
-            stop(apply, job, &run)?;
+            waiting.push(run);
         }
+    }
+    // The new run will be refused for the sake of another, and a refusal must change nothing.
+    if apply.has(format::CLEAN_REFUSALS) && !spec.overlap && waiting.len() < runs.len() {
+        return Ok(());
+    }
+    for run in waiting {
+        sometimes!("a run that fitted nowhere gave way to a newer version");
+        event::note_job(apply, job, EventDetail::JobRunSuperseded { run: run.run, version: run.version })?;
+        stop(apply, job, run)?;
     }
     Ok(())
 }
@@ -283,8 +293,8 @@ pub(crate) fn start_run(apply: &mut Apply<'_>, start: &v1::StartJobRun) -> Resul
         past::insert(&mut job.past, start.moment_ms);
     }
     save::job(apply, &job)?;
-    supersede(apply, &job.name, job.version)?;
     let spec = spec(&apply.rows, &job)?;
+    supersede(apply, &spec, job.version)?;
     if !spec.overlap
         && let Some(run) = live(&apply.rows, &job.name)?.first()
     {

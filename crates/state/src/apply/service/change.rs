@@ -32,7 +32,7 @@ fn instance_of(apply: &mut Apply<'_>, job: &Job, version: u64, place: u32) -> Re
     if owns_volume(&spec, place) && !volume::ensure(apply, &job.name, place, is_on_all_workers)? {
         return Ok(None);
     }
-    let mut task = prototype(&apply.rows, job, version, &spec, place)?;
+    let mut task = prototype(&apply.head, &apply.rows, job, version, &spec, place)?;
     if apply.has(cairn_model::rules::format::HELD_RESTORES)
         && let Some(instance) = &mut task.instance
     {

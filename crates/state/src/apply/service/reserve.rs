@@ -36,7 +36,7 @@ fn set(apply: &mut Apply<'_>, instance: &Task, id: u64, stays: &Task) -> Result<
     let good = job::version(&apply.rows, &job.name, job.good_version)?.filter(|good| good.service.is_some());
     let (Some(good), Some(mut row)) = (good, worker::find(&apply.rows, NodeId(id))?) else { return Ok(()) };
     let place = instance.instance.as_ref().map_or(0, |instance| instance.place);
-    let good = prototype(&apply.rows, &job, job.good_version, &good, place)?;
+    let good = prototype(&apply.head, &apply.rows, &job, job.good_version, &good, place)?;
     let resources = room::minus(task::wanted(&good), task::wanted(stays));
     let ports: Vec<u32> =
         task::fixed_ports(&good).filter(|port| !task::fixed_ports(stays).any(|kept| kept == *port)).collect();

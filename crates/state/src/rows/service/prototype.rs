@@ -1,7 +1,8 @@
 //! Derives the task of an instance from a version of its service.
 
 use cairn_model::error::Fault;
-use cairn_model::proto::v1::{HealthCheck, Instance, Job, JobSpec, Task, TaskOptions, TaskSpec, health_check};
+use cairn_model::proto::v1::{Head, HealthCheck, Instance, Job, JobSpec, Task, TaskOptions, TaskSpec, health_check};
+use cairn_model::rules::format;
 use cairn_model::rules::service::{owns_volume, program_of, volume_names};
 use cairn_model::table::Read;
 
@@ -9,7 +10,14 @@ use super::in_place;
 use crate::rows::{publish, task, volume};
 
 /// The task that an instance of a version would be in a place.
-pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, place: u32) -> Result<Task, Fault> {
+pub fn prototype(
+    head: &Head,
+    rows: &impl Read,
+    job: &Job,
+    version: u64,
+    spec: &JobSpec,
+    place: u32,
+) -> Result<Task, Fault> {
     let step = spec.steps.first().cloned().unwrap_or_default();
     let service = spec.service.clone().unwrap_or_default();
     let has_volumes = !volume_names(spec).is_empty();
@@ -25,6 +33,7 @@ pub fn prototype(rows: &impl Read, job: &Job, version: u64, spec: &JobSpec, plac
             volume::of_place(rows, &job.name, place)?.map(|volume| (volume.name, volume.home)).unwrap_or_default()
         }
         true => Default::default(),
+        false if options.guest.is_none() && head.format >= format::OWN_DISKS => Default::default(),
         false => (job.volume.clone(), job.home),
     };
     let pinned_to = if service.on_all_workers { place.into() } else { 0 };
