@@ -13,6 +13,8 @@
 //! | [`run`] | the life of a seed, from forming the cluster to the verdict; shrinking a plan that fails |
 //! | [`record`] | what a run leaves: its trace, histories, marks, diagrams |
 //! | [`model`] | the consensus core alone, on models of all else |
+//! | `control` | the control plane alone, under the oracles of whole nodes |
+//! | [`search`] | which run to make next, given what the earlier ones have reached |
 //! | [`bugs`] | planted bugs, which the oracles must notice |
 //! | [`kit`] | the test kit for users' actors and executors |
 //!
@@ -28,6 +30,7 @@ extern crate cairn_model;
 
 pub mod bugs;
 pub mod cluster;
+mod control;
 pub mod host;
 pub mod kit;
 pub mod load;
@@ -37,6 +40,7 @@ pub mod plan;
 pub mod record;
 pub mod released;
 pub mod run;
+pub mod search;
 
 #[cfg(not(madsim))]
 compile_error!(

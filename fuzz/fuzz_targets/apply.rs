@@ -1,16 +1,13 @@
-//! No generated command stops a member or breaks an invariant, and a second member reaches the same state.
-//! libFuzzer's `-rss_limit_mb` bounds the memory.
+//! No plan of the control plane stops a member or breaks an invariant or a model, and a second member reaches the same
+//! state. libFuzzer's `-rss_limit_mb` bounds the memory.
 
 #![no_main]
 
-use cairn_generator::World;
+use std::rc::Rc;
+
+use cairn_harness::{Panics, Plan, World};
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|choices: &[u8]| {
-    let mut world = World::new(choices, cairn_state::format::NEWEST);
-    while !world.is_done() {
-        world.step();
-    }
-    assert_eq!(world.findings(), [""; 0]);
-    world.assert_replays();
+fuzz_target!(|bytes: &[u8]| {
+    World::run(&Plan::from_bytes(bytes), Rc::new(Panics));
 });

@@ -52,7 +52,11 @@ struct Catalogue {
 impl Mutant {
     /// Whether a run of this plan can show the bug.
     pub fn may_show(&self, plan: &Plan) -> bool {
-        let text = plan.to_string();
+        self.may_show_in(&plan.to_string())
+    }
+
+    /// The same for the text of a plan, or of a whole script.
+    pub fn may_show_in(&self, text: &str) -> bool {
         self.look_in.is_empty() || self.look_in.iter().any(|part| text.contains(part))
     }
 

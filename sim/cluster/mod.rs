@@ -38,18 +38,20 @@ use crate::host::timer::sleep;
 use crate::host::world::{Down, FailStop, Host, World};
 use crate::load::executors::Journal;
 use crate::load::protocol::Witness;
-use crate::oracle::audit::Audit;
+use crate::oracle::audit::{Audit, Machine, Truth};
 use crate::oracle::executors::Versions;
+use crate::oracle::membership::Membership;
 use crate::oracle::placement::{GPU, GPUS};
 use crate::oracle::promise::Promised;
 use crate::oracle::sessions::Sessions;
 use crate::oracle::timers::ClockSwitches;
 use crate::oracle::watch::Watch;
 use crate::oracle::{answered, bounds, fail_stops};
+use crate::plan::Plan;
+use crate::plan::draws::{Draws, Extra};
 use crate::plan::fault::{Fault, Place};
-use crate::plan::{Plan, limits};
-use crate::record::cost;
 use crate::record::history::Interval;
+use crate::record::{cost, reach};
 
 /// How long a client tries one operation.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -86,6 +88,7 @@ pub struct Cluster {
     pub operator: Client,
     /// The oracles.
     pub watch: Arc<Watch>,
+    pub(crate) draws: Draws,
     pub(crate) disturbances: Disturbances,
     pub(crate) audit: Mutex<Audit>,
     condemned: Mutex<Vec<Condemned>>,
@@ -110,6 +113,11 @@ impl Cluster {
     /// Creates the hosts, powered off and with empty disks. The oracles see their outgoing Raft messages until the
     /// network's wiretap is removed.
     pub fn new(world: Arc<World>, plan: Plan, watch: Arc<Watch>) -> Arc<Self> {
+        let draws = Draws::of(world.seed, &plan);
+        Self::with_draws(world, plan, draws, watch)
+    }
+
+    pub(crate) fn with_draws(world: Arc<World>, plan: Plan, draws: Draws, watch: Arc<Watch>) -> Arc<Self> {
         if plan.has_networks {
             world.add_overlays();
         }
@@ -118,7 +126,7 @@ impl Cluster {
         }
         let member = |place| Member::new(world.host(), !plan.is_late(place), plan.old >> place & 1 == 1);
         let members: Vec<Arc<Member>> = plan.places().map(member).collect();
-        if plan.has_synced_clocks() {
+        if draws.has(Extra::SyncedClocks) {
             members.iter().for_each(|member| member.host.clock.sync_with(&members[0].host.clock));
             watch.state().oracles.get_mut::<ClockSwitches>().excuses_nothing = true;
         }
@@ -150,6 +158,7 @@ impl Cluster {
             endpoints,
             operator,
             watch,
+            draws,
             disturbances: Disturbances::default(),
             audit: Mutex::default(),
             condemned: Mutex::default(),
@@ -162,6 +171,11 @@ impl Cluster {
             upgrading: RwLock::default(),
             one_fault: Default::default(),
         })
+    }
+
+    /// Whether the load of services is active.
+    pub(crate) fn runs_services(&self) -> bool {
+        self.plan.runs_services(&self.draws.loads)
     }
 
     /// The members that replicate the state.
@@ -370,6 +384,34 @@ impl Cluster {
         }
     }
 
+    /// Compares the leader's state with the hosts.
+    fn run_audit(&self, state: &StateReader) {
+        let machine = |member: &Arc<Member>| Machine {
+            id: member.id(),
+            host: member.host.id,
+            is_removed: member.is_removed(),
+            off_for: member.host.off_for(),
+            resources: cairn_model::io::Launcher::resources(&*member.host.launcher),
+            copies: Some(member.host.launcher.copies()),
+        };
+        let voters = self.watch.voters().map_or(0, |voters| voters.len());
+        let machines = self.members.iter().map(machine).collect();
+        let oracles = &self.watch.state().oracles;
+        let truth = Truth {
+            plan: &self.plan,
+            machines,
+            ledger: &self.world.ledger,
+            disturbances: &self.disturbances,
+            oracles,
+            violations: &self.watch.violations,
+            servers: oracles.get::<Membership>().servers(),
+            voters,
+            healed_at: self.healed_at.get().copied(),
+            last_mishap: self.world.network.last_mishap(),
+        };
+        self.audit.lock().unwrap().run(&truth, state);
+    }
+
     fn awaits_slow_snapshot(&self, id: NodeId) -> bool {
         let leader = self.watch.leader();
         let statuses = &self.watch.state().statuses;
@@ -411,8 +453,8 @@ impl Cluster {
         };
         let lines: Vec<String> = self.members.iter().enumerate().map(line).collect();
         let cuts: Vec<String> = self.world.network.cuts().iter().map(|(from, to)| format!("{from}>{to}")).collect();
-        let (running, limits) = (self.world.ledger.live(), limits::describe());
-        format!("{}\ncut: {}\nrunning: {running:?}\nsmall limits: {limits}", lines.join("\n"), cuts.join(" "))
+        let (running, limits) = (self.world.ledger.live(), &self.draws.limits);
+        format!("{}\ncut: {}\nrunning: {running:?}\nsmall limits: {limits:?}", lines.join("\n"), cuts.join(" "))
     }
 
     /// The first fail-stop that the plan's faults do not explain.
@@ -438,7 +480,8 @@ async fn check_state(member: Arc<Member>, state: StateReader, cluster: Weak<Clus
             continue;
         }
         cluster.note_unsound_machines();
-        cost::of("audit", || cluster.audit.lock().unwrap().run(&cluster, &state));
+        cost::of("audit", || cluster.run_audit(&state));
+        reach::note_events(&state);
         if number.is_multiple_of(AUDITS_PER_STATE_CHECK) {
             bounds::check_running(&member.host, &state, &cluster.watch.violations);
         }

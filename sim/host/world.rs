@@ -45,11 +45,18 @@ where
     F: FnOnce(Arc<World>) -> Fut + Send + 'static,
     Fut: Future<Output = T>,
 {
+    on_a_thread(seed, move || run_here(seed, trace, body))
+}
+
+/// Like [`run`], on a thread that is fresh already.
+pub(crate) fn run_here<T, Fut: Future<Output = T>>(
+    seed: Seed,
+    trace: Trace,
+    body: impl FnOnce(Arc<World>) -> Fut,
+) -> T {
     mark::observe();
-    on_a_thread(seed, move || {
-        let runtime = Runtime::with_seed_and_config(seed.0, madsim::Config::default());
-        runtime.block_on(async move { body(World::new(seed, trace)).await })
-    })
+    let runtime = Runtime::with_seed_and_config(seed.0, madsim::Config::default());
+    runtime.block_on(async move { body(World::new(seed, trace)).await })
 }
 
 /// Runs a seed on a fresh thread.
@@ -104,6 +111,7 @@ pub struct World {
     pub trace: Arc<Trace>,
     /// What really ran on the hosts.
     pub ledger: Arc<Ledger>,
+    pub(crate) seed: Seed,
     executor: Handle,
     hosts: Mutex<Vec<Arc<Host>>>,
     has_blobs: OnceLock<()>,
@@ -121,6 +129,7 @@ impl World {
             network,
             trace,
             ledger: Arc::default(),
+            seed,
             executor: Handle::current(),
             hosts: Mutex::default(),
             has_blobs: OnceLock::new(),

@@ -22,6 +22,7 @@ use crate::cluster::Cluster;
 use crate::host::network::HostId;
 use crate::host::timer::sleep;
 use crate::oracle::failover::{Measured, Outage, SUSPECTED_AFTER};
+use crate::plan::draws::Extra;
 use crate::run::Run;
 
 pub(crate) const PERIOD: Duration = Duration::from_millis(100);
@@ -160,7 +161,7 @@ pub struct Failover {
 impl Load for Failover {
     async fn prepare(self: Arc<Self>, run: &Run) {
         let cluster = run.cluster.clone();
-        if !cluster.plan.times_failover() {
+        if cluster.plan.nodes != 3 || !run.has(Extra::Failover) {
             return;
         }
         let (io, node) = run.caller();

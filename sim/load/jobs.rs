@@ -17,6 +17,7 @@ use super::Load;
 use crate::cluster::{CLIENT_TIMEOUT, EXERCISE_TIMEOUT};
 use crate::oracle::jobs;
 use crate::oracle::served::UNTRIGGERED;
+use crate::plan::draws::Extra;
 use crate::plan::fault::Class;
 use crate::run::{Run, Verdict};
 
@@ -28,7 +29,7 @@ pub struct Jobs(AtomicBool);
 impl Load for Jobs {
     fn start(self: Arc<Self>, run: &Run) {
         let plan = &run.cluster.plan;
-        if plan.submitters == 0 || !(plan.has_schedule || run.rng("jobs").chance(250)) {
+        if plan.submitters == 0 || !(plan.has_schedule || run.has(Extra::Jobs)) {
             return;
         }
         self.0.store(true, Ordering::Relaxed);

@@ -9,12 +9,13 @@ use async_trait::async_trait;
 use super::Load;
 use crate::cluster::{CLIENT_TIMEOUT, EXERCISE_TIMEOUT};
 use crate::oracle::{lists, problems};
+use crate::plan::draws::Extra;
 use crate::run::{Run, Verdict};
 
 pub(crate) struct Operator;
 
 fn is_present(run: &Run) -> bool {
-    run.rng("operator of problems").chance(300)
+    run.has(Extra::Problems)
 }
 
 #[async_trait(?Send)]

@@ -15,6 +15,7 @@ use super::Load;
 use crate::cluster::CLIENT_TIMEOUT;
 use crate::host::timer::timeout;
 use crate::oracle::Violations;
+use crate::plan::draws::Extra;
 use crate::run::Run;
 
 /// How long to wait for the first chunk of output, or for `NotFound`.
@@ -25,7 +26,7 @@ pub struct OutputReader;
 
 impl Load for OutputReader {
     fn start(self: Arc<Self>, run: &Run) {
-        if run.cluster.plan.submitters == 0 || !run.rng("follower").chance(300) {
+        if run.cluster.plan.submitters == 0 || !run.has(Extra::Output) {
             return;
         }
         let (client, node) = run.client(CLIENT_TIMEOUT);

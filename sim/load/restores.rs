@@ -21,9 +21,9 @@ use crate::host::timer::sleep;
 use crate::host::world::{Down, Host, World};
 use crate::oracle::attempts::Ledger;
 use crate::oracle::jobs::Patience;
+use crate::plan::draws::Extra;
 use crate::run::{Run, Verdict};
 
-const RESTORES_PERMILLE: u64 = 60;
 const WORKERS: usize = 3;
 const PATIENCE: Duration = Duration::from_secs(180);
 /// An instance that is going to start has done so by then.
@@ -34,7 +34,7 @@ pub(crate) struct Restores;
 #[async_trait(?Send)]
 impl Load for Restores {
     async fn converged(&self, run: &Run) -> Result<(), Verdict> {
-        if !run.cluster.plan.has_backups() && !run.rng("has a restore").chance(RESTORES_PERMILLE) {
+        if !run.has(Extra::Restore) {
             return Ok(());
         }
         let (hosts, drill) = start(&run.cluster.world, !run.cluster.plan.is_undisturbed());

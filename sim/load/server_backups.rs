@@ -24,6 +24,7 @@ use crate::host::timer::timeout;
 use crate::oracle::jobs::Patience;
 use crate::oracle::problems;
 use crate::oracle::repositories::{REMEDY, Repositories};
+use crate::plan::draws::Extra;
 use crate::run::{Run, Verdict};
 
 const REPOSITORY: &str = "backup_repository";
@@ -51,7 +52,7 @@ const VERBS: &[Verb] = {
 pub(crate) struct ServerBackups;
 
 fn is_active(run: &Run) -> bool {
-    run.cluster.plan.has_backups() || run.rng("has backups of servers").chance(100)
+    run.has(Extra::ServerBackups)
 }
 
 struct Operator {

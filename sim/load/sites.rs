@@ -22,10 +22,10 @@ use super::Load;
 use crate::host::authority::{self, Authority, LIFE_MS, SimIssuer, configuration};
 use crate::host::sealing::SimKeys;
 use crate::host::timer::sleep;
-use crate::host::world::{CLEAN_CUT, Down, Host, World};
+use crate::host::world::{CLEAN_CUT, Down, Host};
+use crate::plan::draws::Extra;
 use crate::run::{Run, Verdict};
 
-const SITES_PERMILLE: u64 = 20;
 /// The CA has accidents with the first. The DNS of the second is corrected late, and that of the third never.
 const SHOP: &str = "shop.test";
 const LATE: &str = "late.test";
@@ -39,15 +39,16 @@ pub(crate) struct Sites;
 #[async_trait(?Send)]
 impl Load for Sites {
     async fn converged(&self, run: &Run) -> Result<(), Verdict> {
-        if !run.cluster.plan.has_sites() && !run.rng("has sites").chance(SITES_PERMILLE) {
+        if !run.has(Extra::Sites) {
             return Ok(());
         }
-        let (hosts, drill) = start(&run.cluster.world);
+        let (hosts, drill) = start(run);
         run.cluster.drill_under_brief_faults(&hosts, run.ask(drill)).await
     }
 }
 
-fn start(world: &Arc<World>) -> (Vec<Arc<Host>>, madsim::task::JoinHandle<Result<(), String>>) {
+fn start(run: &Run) -> (Vec<Arc<Host>>, madsim::task::JoinHandle<Result<(), String>>) {
+    let world = &run.cluster.world;
     let ledger = Arc::default();
     let hosts = Vec::from_iter((0..3).map(|_| world.host_with(Arc::clone(&ledger))));
     for host in &hosts {
@@ -56,8 +57,8 @@ fn start(world: &Arc<World>) -> (Vec<Arc<Host>>, madsim::task::JoinHandle<Result
     }
     let (io, node) = world.host().boot();
     let client = Client::new(io, &Vec::from_iter(hosts.iter().map(|host| host.address(0))), Duration::from_secs(120));
-    let authority = Authority::new(hosts.clone(), world.rng.stream("authority"));
-    let drill = Drill { authority, hosts, client, is_patient: world.rng.stream("operator of sites").chance(500) };
+    let authority = Authority::new(hosts.clone(), run.rng("authority"));
+    let drill = Drill { authority, hosts, client, is_patient: run.rng("operator of sites").chance(500) };
     let (world, hosts) = (world.clone(), drill.hosts.clone());
     let drill = node.spawn(async move {
         let result = drill.run().await.map_err(|why| format!("a site does not go live: {why}"));

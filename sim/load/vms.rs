@@ -27,6 +27,7 @@ use crate::host::volumes::Image;
 use crate::oracle::attempts::Ledger;
 use crate::oracle::guest::{HAPPENED, UNCHANGED};
 use crate::oracle::jobs::Patience;
+use crate::plan::draws::Extra;
 use crate::run::{Run, Verdict};
 
 const NAME: &str = "vm";
@@ -117,7 +118,7 @@ impl Load for Vms {
 /// Whether a run has this load.
 fn is_in(run: &Run) -> bool {
     let plan = &run.cluster.plan;
-    plan.submitters > 0 && (plan.has_vm || run.rng("vms").chance(300))
+    plan.submitters > 0 && (plan.has_vm || run.has(Extra::Vm))
 }
 
 /// Starts the VM. Says why it does not run on exactly one copy, unless no host has its volume and it says that it waits.

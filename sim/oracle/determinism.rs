@@ -6,7 +6,11 @@ use crate::run::{Mode, run_seed};
 
 /// Runs a range of seeds twice, the second time in reverse order. Returns the seeds that differed, with both traces.
 pub fn differing(seeds: std::ops::Range<u64>, mode: Mode) -> Vec<(u64, [(u64, u64); 2])> {
-    let trace = |seed| run_seed(Seed(seed), mode).trace;
+    differing_by(seeds, |seed| run_seed(Seed(seed), mode).trace)
+}
+
+/// The same for any way to run a seed, which returns its trace.
+pub fn differing_by(seeds: std::ops::Range<u64>, trace: impl Fn(u64) -> (u64, u64)) -> Vec<(u64, [(u64, u64); 2])> {
     let first: Vec<(u64, (u64, u64))> = seeds.map(|seed| (seed, trace(seed))).collect();
     let pairs = first.into_iter().rev().map(|(seed, first)| (seed, [first, trace(seed)]));
     pairs.filter(|(_, [first, second])| first != second).collect()

@@ -185,6 +185,8 @@ pub(crate) async fn all_ended(client: &Client, time: &TimeHandle, violations: &V
 /// Tracks each lease's expiry from the committed entries.
 #[derive(Default)]
 pub struct KeyLeases {
+    /// The commands of sessions that have granted a lease.
+    granted: std::collections::BTreeSet<(u64, u64)>,
     /// Each lease's TTL, and the time of its grant or last renewal.
     leases: BTreeMap<i64, (Duration, ClusterTime)>,
     now: ClusterTime,
@@ -217,8 +219,10 @@ impl Oracle for KeyLeases {
             match (command.kind, reply.kind) {
                 (Some(command::Kind::LeaseGrant(asked)), Some(reply::Kind::LeaseGrant(granted))) => {
                     let ttl = Duration::from_secs(granted.ttl.max(asked.ttl).cast_unsigned());
-                    // A retried grant gets the cached reply, and does not renew the lease.
-                    self.leases.entry(granted.id).or_insert((ttl, self.now));
+                    // A retried grant gets the cached reply, and does not renew the lease. Another one uses a free id again.
+                    if command.session.is_none_or(|header| self.granted.insert((header.session, header.seq))) {
+                        self.leases.insert(granted.id, (ttl, self.now));
+                    }
                 }
                 (Some(command::Kind::LeaseKeepAlive(keep)), Some(reply::Kind::LeaseKeepAlive(kept)))
                     if kept.ttl > 0 =>

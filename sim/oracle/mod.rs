@@ -197,6 +197,17 @@ impl Oracles {
         all
     }
 
+    /// Creates the oracles that need only the commands of the log, and their replies.
+    pub(crate) fn of_log() -> Self {
+        Self(vec![
+            Box::<sessions::Sessions>::default(),
+            Box::<worker_leases::WorkerLeases>::default(),
+            Box::<reports::Reports>::default(),
+            Box::<audit::Orders>::default(),
+            Box::<key_leases::KeyLeases>::default(),
+        ])
+    }
+
     /// Creates the oracles that need only the consensus core.
     pub fn of_consensus() -> Self {
         Self(vec![

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use cairn_model::ids::{TaskId, Token};
 use cairn_model::io::Launch;
-use cairn_model::proto::v1::Exit;
 use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::{Exit, Task};
 use cairn_model::time::Monotonic;
 use cairn_worker::supervisor::Orders;
 use madsim::time::TimeHandle;
@@ -20,6 +20,8 @@ const CAUSE: &str = "each stop has a cause";
 const GRACE: &str = "each stop gets its grace";
 const ON_TIME: &str = "each kill comes on time";
 
+/// The grace of a task that names none.
+pub(super) const KILL_GRACE: Duration = Duration::from_secs(5);
 /// A shim looks every 50 ms, and a look may find half a write.
 const SHIM_DELAY_MAX: Duration = Duration::from_millis(250);
 /// A program is asked to stop this long before its deadline.
@@ -68,8 +70,26 @@ fn now() -> Duration {
 impl Processes {
     pub(crate) fn launched(&mut self, host: HostId, launch: &Launch) {
         let Launch { token, task, timeout, kill_grace, .. } = *launch;
+        self.add(token, (task, launch.name.clone()), host, (timeout, kill_grace));
+    }
+
+    /// For a model of a worker, which runs a task as its specification says.
+    pub(crate) fn launched_task(&mut self, host: HostId, token: Token, task: &Task) {
+        let spec = task.spec.clone().unwrap_or_default();
+        let given = |millis: u64| (millis > 0).then(|| Duration::from_millis(millis));
+        let limits = (given(spec.timeout_ms), given(spec.kill_grace_ms).unwrap_or(KILL_GRACE));
+        self.add(token, (TaskId(task.id), spec.name), host, limits);
+    }
+
+    fn add(
+        &mut self,
+        token: Token,
+        (task, name): (TaskId, String),
+        host: HostId,
+        limits: (Option<Duration>, Duration),
+    ) {
         let (answered, fell_silent, stop_ordered, ended) = Default::default();
-        let (name, launched, outcome) = (launch.name.clone(), now(), "it runs".into());
+        let ((timeout, kill_grace), launched, outcome) = (limits, now(), "it runs".into());
         let process = Process {
             task,
             name,

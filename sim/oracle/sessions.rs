@@ -49,6 +49,8 @@ pub struct Sessions {
     /// The plan fills no disk.
     pub(crate) disks_have_room: bool,
     used: BTreeMap<u64, ClusterTime>,
+    /// The user who has opened each.
+    owners: BTreeMap<u64, String>,
     /// The most recently opened session.
     newest: Option<u64>,
     /// The first reply to each command, by session and sequence number.
@@ -121,15 +123,26 @@ impl Sessions {
         use rejection::Kind as Refused;
         if let Some(reply::Kind::OpenSession(opened)) = &reply.kind {
             self.used.insert(opened.session, self.now);
+            self.owners.insert(opened.session, command.user.clone());
             self.newest = Some(opened.session);
         }
-        if let Some(command::Kind::CloseSession(close)) = &command.kind {
+        let is_owner = |session: &u64| self.owners.get(session).is_none_or(|owner| *owner == command.user);
+        if let Some(command::Kind::CloseSession(close)) = &command.kind
+            && is_owner(&close.session)
+            && refused(reply).is_none()
+        {
             self.used.remove(&close.session);
         }
         let Some(session) = command.session.as_ref().map(|header| header.session) else { return };
         let refusal = refused(reply);
+        if !is_owner(&session) {
+            if refusal.is_none() {
+                violations.add("a session is its user's", format!("{command:?} was not refused"));
+            }
+            return;
+        }
         match refusal {
-            Some(Refused::SessionExpired(_)) => {
+            Some(Refused::SessionExpired(expired)) if *expired == session => {
                 let idle = self.used.remove(&session).map(|used| self.now.since(used));
                 if let Some(idle) = idle.filter(|idle| *idle < SESSION_TTL) {
                     let what = format!("session {session} was gone {idle:?} after its last use, not {SESSION_TTL:?}");

@@ -21,7 +21,7 @@ use super::timers::ClockSwitches;
 use super::{Applied, Oracles, Violations, disks};
 use crate::host::world::Host;
 use crate::record::trace::{Note, Trace};
-use crate::record::{cost, subjects};
+use crate::record::{cost, reach, subjects};
 
 /// Observes the members of a run.
 pub struct Watch {
@@ -48,6 +48,7 @@ impl Observer for Watch {
             if self.trace.is_recorded() && entry.index > oracles.get::<Canonical>().last().0 {
                 subjects::note(&self.trace, entry, outcome);
             }
+            reach::note_entry(entry, outcome);
             let servers = oracles.get::<Membership>().servers();
             let at = TimeHandle::current().elapsed();
             let applied = Applied { member: life.0, entry, outcome, at, servers: &servers };

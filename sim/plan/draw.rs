@@ -21,6 +21,8 @@ pub const MOVES_MAX: u16 = 3;
 const LOSSES_MAX: usize = 4;
 /// Of the plans that draw a wrong disk, these keep it in place of their other faults, in thousandths.
 const WRONG_DISK_PERMILLE: u64 = 200;
+/// The longest that a fault lasts, unless it says otherwise.
+pub(crate) const SPAN_MAX: Duration = Duration::from_secs(25);
 /// How long a crash fault waits for its host to hit a mark.
 pub const CRASH_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -225,7 +227,7 @@ impl Draw<'_> {
 
     /// A random fault duration. Long ones outlast a worker's lease.
     fn span(&mut self) -> Duration {
-        let (from, to) = if self.rng.chance(350) { (6_000, 25_000) } else { (1, 6_000) };
+        let (from, to) = if self.rng.chance(350) { (6_000, SPAN_MAX.as_millis() as u64) } else { (1, 6_000) };
         Duration::from_millis(self.rng.range(from, to))
     }
 
@@ -509,6 +511,44 @@ pub(super) fn bulk(rng: &mut RngStream, plan: &mut Plan) {
     (plan.readers, plan.watchers, plan.users) = (0, plan.watchers.min(1), 0);
     plan.flow = Flow::default();
     plan.chunk_bytes = SNAPSHOT_CHUNK_BYTES;
+}
+
+/// Whether a fault may be added to any plan, or taken out of it. The others lose data, change the members or their
+/// versions, break the promise of clocks, or stage a situation.
+pub(crate) fn is_optional(fault: &Fault) -> bool {
+    matches!(
+        fault,
+        Fault::Kill { .. }
+            | Fault::Power { .. }
+            | Fault::Recovery { .. }
+            | Fault::Stop { .. }
+            | Fault::Storm { .. }
+            | Fault::Pause { .. }
+            | Fault::Slow { .. }
+            | Fault::Blackout { gone: None, .. }
+            | Fault::Cut { .. }
+            | Fault::Link { .. }
+            | Fault::Stall { .. }
+            | Fault::DiskError { .. }
+            | Fault::Defragment { .. }
+            | Fault::Crash { .. }
+            | Fault::Transfer { .. }
+            | Fault::TransferRace { .. }
+            | Fault::Drain { .. }
+    )
+}
+
+/// Draws one [optional](is_optional) fault, of a server or of a worker.
+pub(crate) fn optional(rng: &mut RngStream, plan: &Plan) -> Fault {
+    loop {
+        let is_of_worker = plan.workers > 0 && rng.chance(350);
+        let (kinds, first, nodes) =
+            if is_of_worker { (WORKER_KINDS, plan.nodes, plan.workers) } else { (KINDS, 0, plan.nodes) };
+        let fault = rng.pick(kinds)(&mut Draw { rng, first: first as u64, nodes: nodes as u64 });
+        if is_optional(&fault) {
+            return fault;
+        }
+    }
 }
 
 /// One fault of each kind, for a cluster of `nodes` members.

@@ -1,47 +1,85 @@
-//! The limits that a seed makes very small. The product reads them with `limit!`, so there is no list of them here.
+//! The limits that a case may make very small. The product reads them with `limit!`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use cairn_model::io::Rng;
+use cairn_model::io::{Rng, RngStream};
 
 /// The share of seeds that have small limits, and of their limits that are small, in thousandths.
 const SEEDS_PERMILLE: u64 = 400;
 const LIMITS_PERMILLE: u64 = 300;
 
-/// The seed's randomness, and its choice for each limit that was read.
-type Drawn = (Rng, BTreeMap<&'static str, Option<u8>>);
+/// The names of all those limits. A test compares this list with the sources.
+pub const NAMES: &[&str] = &[
+    "ACTOR_CLAIMS_AT_ONCE",
+    "ANSWERS_BYTES_MAX",
+    "ASSIGN_TASKS_MAX",
+    "BACKUPS_AT_ONCE_MAX",
+    "BACKUP_COMMANDS_MAX",
+    "BATCHER_ITEMS_MAX",
+    "BATCH_COMMANDS_MAX",
+    "DEFRAGMENT_ROUNDS_MAX",
+    "DOWNLOADS_MAX",
+    "EXPIRE_LEASES_MAX",
+    "EXPIRE_SESSIONS_MAX",
+    "EXPIRE_TUPLES_MAX",
+    "EXPIRE_WORKERS_MAX",
+    "FEED_CHANGES_MAX",
+    "FRAME_MESSAGES_MAX",
+    "HEALTH_CHANGES_MAX",
+    "JOBS_PAGE_MAX",
+    "KEEP_ALIVES_MAX",
+    "OUTPUT_PIECE_BYTES",
+    "PAGED_RANGES_KEPT",
+    "PASS_INSTANCES_MAX",
+    "RANGE_PAGE_KEYS",
+    "RANGE_STREAM_KEYS_MAX",
+    "RENEWALS_KEPT",
+    "ROUND_DECISIONS_MAX",
+    "RUNS_PAGE_MAX",
+    "RUN_NEWS_MAX",
+    "RUN_PAGE_BYTES",
+    "RUN_RECORDS_MAX",
+    "SELECT_KEYS_MAX",
+    "SUBSCRIPTION_TASKS_MAX",
+    "SWEEP_KEYS_MAX",
+    "SWEEP_ROWS_MAX",
+    "TASKS_PAGE_MAX",
+    "TURN_ENTRIES_MAX",
+    "TURN_RUNS_MAX",
+    "VOLUME_REPORTS_MAX",
+];
 
 thread_local! {
     /// Each run has a thread of its own.
-    static DRAWN: RefCell<Option<Drawn>> = const { RefCell::new(None) };
+    static SMALL: RefCell<BTreeMap<String, u8>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Decides whether the run on this thread has small limits.
-pub(crate) fn draw(rng: &Rng) {
+/// Draws the small limits of a seed. Most seeds have none.
+pub(crate) fn draw(rng: &Rng) -> BTreeMap<String, u8> {
+    let mut small = BTreeMap::new();
     if rng.stream("small limits").chance(SEEDS_PERMILLE) {
-        DRAWN.set(Some((rng.child("limits"), BTreeMap::new())));
+        for name in NAMES {
+            let mut rng = rng.child("limits").stream(name);
+            if rng.chance(LIMITS_PERMILLE) {
+                small.insert((*name).to_owned(), value(name, &mut rng));
+            }
+        }
     }
+    small
+}
+
+/// A small value for a limit.
+pub(crate) fn value(name: &str, rng: &mut RngStream) -> u8 {
+    *rng.pick(if name.contains("BYTES") { &[1, 30, 200] } else { &[1, 2, 3] })
+}
+
+/// Makes these limits small in the run on this thread.
+pub(crate) fn set(small: BTreeMap<String, u8>) {
+    SMALL.set(small);
 }
 
 /// The value of a limit in the run on this thread, if it is small there.
 pub(crate) fn small(path: &'static str) -> Option<u8> {
-    DRAWN.with_borrow_mut(|drawn| {
-        let (rng, values) = drawn.as_mut()?;
-        let name = path.rsplit(':').next()?;
-        *values.entry(name).or_insert_with(|| {
-            let mut rng = rng.stream(name);
-            let choices: &[u8] = if name.contains("BYTES") { &[1, 30, 200] } else { &[1, 2, 3] };
-            rng.chance(LIMITS_PERMILLE).then(|| *rng.pick(choices))
-        })
-    })
-}
-
-/// Lists the small limits that the run on this thread has read.
-pub(crate) fn describe() -> String {
-    DRAWN.with_borrow(|drawn| {
-        let values = drawn.iter().flat_map(|(_, values)| values);
-        let small = Vec::from_iter(values.filter_map(|(name, value)| Some(format!("{name} = {}", (*value)?))));
-        if small.is_empty() { "none".into() } else { small.join(", ") }
-    })
+    SMALL.with_borrow(|small| small.get(path.rsplit(':').next()?).copied())
 }

@@ -3,8 +3,9 @@
 
 pub mod aim;
 pub mod draw;
+pub mod draws;
 pub mod fault;
-pub(crate) mod limits;
+pub mod limits;
 mod text;
 
 use std::collections::BTreeSet;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::network::Weather;
 use crate::load::keys::KeyLoad;
+use crate::plan::draws::Extra;
 use crate::plan::fault::{Class, Fault, Place, Places};
 
 /// The election timeout of `patient` members, and the longest that is drawn outside aims.
@@ -283,13 +285,8 @@ impl Plan {
         self.clocks_hold() && !self.faults.iter().any(|(_, fault)| fault.class() == Class::Clock)
     }
 
-    /// Whether the members' wall clocks agree until a fault steps one.
-    pub(crate) fn has_synced_clocks(&self) -> bool {
-        self.aim.as_deref() == Some("timers-through-outages-and-a-wrong-clock")
-    }
-
     /// Whether no fault may shorten a durable timer: the clocks are true, or two other voters contradict the wrong one.
-    pub(crate) fn timers_hold(&self) -> bool {
+    pub(crate) fn timers_hold(&self, has_synced_clocks: bool) -> bool {
         let mut stepped = BTreeSet::new();
         let mut keeps_voters = self.nodes.min(self.voters_max) >= 3;
         for (_, fault) in &self.faults {
@@ -300,7 +297,7 @@ impl Plan {
                 _ => keeps_voters &= !matches!(fault.class(), Class::Membership | Class::Disk),
             }
         }
-        self.has_true_clocks() || self.has_synced_clocks() && keeps_voters && stepped.len() == 1
+        self.has_true_clocks() || has_synced_clocks && keeps_voters && stepped.len() == 1
     }
 
     /// Whether all clock drift stays within the bound that leases require.
@@ -408,11 +405,6 @@ impl Plan {
             self.weather = Weather::CALM;
         }
         self
-    }
-
-    /// Whether good and bad versions of an application of actors are deployed.
-    pub(crate) fn has_deploys(&self) -> bool {
-        self.aim.as_deref() == Some("actors-that-are-deployed")
     }
 
     /// Generates a random plan. `wanted` selects its [aim](aim::names).
@@ -528,33 +520,19 @@ impl Plan {
             plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_actors) * ACTOR_KEY_BYTES);
         }
         plan.has_packages |= plan.has_services && rng.stream("plan/packages").chance(600);
-        let publishers = u64::from(plan.runs_services(rng)) + 2 * u64::from(plan.has_networks);
+        let loads = Extra::draw(rng, &plan);
+        let publishers = u64::from(plan.runs_services(&loads)) + 2 * u64::from(plan.has_networks);
         plan.keys_quota = plan.keys_quota.map(|quota| quota + publishers * ADDRESS_BYTES);
-        plan.keys_quota =
-            plan.keys_quota.map(|quota| quota + u64::from(plan.has_deploys()) * (ACTOR_KEY_BYTES + SHELF_KEY_BYTES));
+        plan.keys_quota = plan
+            .keys_quota
+            .map(|quota| quota + u64::from(loads.contains(&Extra::Deploys)) * (ACTOR_KEY_BYTES + SHELF_KEY_BYTES));
         plan.lease_reads &= plan.clocks_hold();
         plan
     }
 
-    /// Whether volumes are backed up and a cluster is restored. Some other runs do either by chance.
-    pub(crate) fn has_backups(&self) -> bool {
-        self.aim.as_deref() == Some("backups-and-restores")
-    }
-
-    /// Whether callers time their requests while one machine fails.
-    pub(crate) fn times_failover(&self) -> bool {
-        self.nodes == 3 && self.aim.as_deref() == Some(aim::one_machine::NAME)
-    }
-
-    /// Whether sites get routes and certificates. Some other runs do that by chance.
-    pub(crate) fn has_sites(&self) -> bool {
-        self.aim.as_deref() == Some("sites-and-certificates")
-    }
-
-    /// Whether the load of services is active. `rng` is that of the seed.
-    pub(crate) fn runs_services(&self, rng: &Rng) -> bool {
-        let is_planned = self.has_services || self.has_packages || self.has_backups();
-        self.submitters > 0 && (is_planned || rng.stream("services").chance(200))
+    /// Whether the load of services is active, beside these further loads.
+    pub(crate) fn runs_services(&self, loads: &BTreeSet<Extra>) -> bool {
+        self.submitters > 0 && (self.has_services || self.has_packages || loads.contains(&Extra::Services))
     }
 }
 

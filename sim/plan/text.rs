@@ -91,8 +91,6 @@ impl Plan {
             (self.has_placement, "tasks with priorities and rules compete for GPUs"),
             (self.has_team, "a team deploys into its namespace, and workers get credentials"),
             (self.has_networks, "workers have private networks"),
-            (self.has_sites(), "sites get certificates"),
-            (self.has_backups(), "volumes are backed up, and a cluster is restored"),
             (self.has_packages, "services bring packages"),
             (self.has_objects, "clients call durable objects"),
         ];

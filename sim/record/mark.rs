@@ -318,11 +318,12 @@ pub(crate) fn observe() {
 
 /// Notes a mark, in the run on this thread.
 pub fn note(name: &'static str) {
-    HITS.with_borrow_mut(|hits| *hits.entry(name).or_default() += 1);
-    // A fault at such a switch would make the run another than in the ordinary simulator.
+    let count = HITS.with_borrow_mut(|hits| *hits.entry(name).and_modify(|count| *count += 1).or_insert(1));
+    // A fault at such a switch would make the run another than in the ordinary simulator, and the search must not see it.
     if name.starts_with(GENERATED) {
         return;
     }
+    super::reach::note_mark(name, count);
     let hit = TRAPS.with_borrow_mut(|traps| {
         let at = traps.iter().position(|trap| trap.node == madsim::plugin::node() && trap.marks.has(name))?;
         Some(traps.remove(at).hit)

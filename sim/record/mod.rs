@@ -6,5 +6,6 @@ pub mod diagram;
 pub mod export;
 pub mod history;
 pub mod mark;
+pub mod reach;
 pub(crate) mod subjects;
 pub mod trace;

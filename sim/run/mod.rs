@@ -1,8 +1,10 @@
 //! Runs a seed: forms a cluster, loads it while faults happen, heals it, and checks its recovery and final state.
 
 mod finish;
+pub mod job;
 mod recording;
 mod report;
+pub mod script;
 pub mod shrink;
 
 use std::future::Future;
@@ -21,7 +23,9 @@ use madsim::task::JoinHandle;
 use madsim::time::{Instant, TimeHandle};
 
 pub use self::report::{Recording, Report, Verdict};
-use crate::bugs::{known, mutant};
+use self::script::{NodesScript, Script};
+use self::shrink::Case;
+use crate::bugs::known;
 use crate::cluster::disturbances::{Scope, is_fair};
 use crate::cluster::{CLIENT_TIMEOUT, Cluster, wait};
 use crate::host::timer::{sleep, sleep_until, timeout};
@@ -36,13 +40,12 @@ use crate::oracle::promise::Promises;
 use crate::oracle::recovery::RECOVERY_MAX;
 use crate::oracle::watch::Watch;
 use crate::oracle::{Evidence, Violation, Violations, actors, attempts, key_leases};
+use crate::plan::draws::{Draws, Extra};
 use crate::plan::fault::Class;
 use crate::plan::{Plan, limits};
-use crate::record::cost::Costs;
 use crate::record::history::{History, Record, Seen};
-use crate::record::mark::Hits;
 use crate::record::trace::{Stop, Trace};
-use crate::record::{cost, mark};
+use crate::record::{cost, mark, reach};
 
 /// The minimum time for which clients may start new operations.
 pub(crate) const LOAD_MIN: Duration = Duration::from_secs(30);
@@ -90,51 +93,21 @@ pub fn run_seed(seed: Seed, mode: Mode) -> Report {
 
 /// Runs a plan with the randomness of a seed.
 pub fn run_plan(seed: Seed, plan: Plan, mode: Mode) -> Report {
-    let body = plan.clone();
-    let of_model = move || {
-        mutant::switch_on(mode.mutant);
-        model::run(seed, body, mode)
-    };
-    let result = if mode.model { world::on_a_thread(seed, of_model) } else { run_nodes(seed, plan.clone(), mode) };
-    result
-        .unwrap_or_else(|panic| Report {
-            seed,
-            plan,
-            verdict: Verdict::Crash(format!("the run panicked: {panic}")),
-            trace: (0, 0),
-            elapsed: Duration::ZERO,
-            operations: (0, 0),
-            leaders: 0,
-            promises: 0,
-            snapshots: 0,
-            attempts: (0, 0),
-            marks: Hits::new(),
-            costs: Costs::new(),
-            history: Vec::new(),
-            recording: None,
-            stopped: None,
-            failed: None,
-        })
-        .with_seed(seed)
+    let case = Case { seed: seed.0, plan };
+    let script = if mode.model { Script::Core(case) } else { Script::Nodes(case.into()) };
+    script.run(mode)
 }
 
-fn run_nodes(seed: Seed, plan: Plan, mode: Mode) -> Result<Report, String> {
-    let trace = Trace::new(mode.print, mode.record, mode.stop);
-    world::run(seed, trace, move |world| async move {
-        mutant::switch_on(mode.mutant);
-        limits::draw(&world.rng);
+fn run_nodes(script: NodesScript, mode: Mode) -> Report {
+    let NodesScript { seed, plan, draws, branches } = script;
+    limits::set(draws.limits.clone());
+    world::run_here(Seed(seed), Trace::new(mode.print, mode.record, mode.stop), async |world| {
         if mode.measure {
             cost::measure();
         }
-        Run::new(world, plan).live(mode.record).await
+        world.network.set_branches(branches.iter().map(|branch| (branch.at, Seed(branch.seed).rng())));
+        Run::new(world, plan, draws).live(mode.record).await
     })
-}
-
-impl Report {
-    fn with_seed(mut self, seed: Seed) -> Self {
-        self.seed = seed;
-        self
-    }
 }
 
 /// Returns whether a client should continue.
@@ -189,11 +162,11 @@ pub struct Run {
 }
 
 impl Run {
-    fn new(world: Arc<World>, plan: Plan) -> Self {
+    fn new(world: Arc<World>, plan: Plan, draws: Draws) -> Self {
         let watch = Watch::new(world.trace.clone());
         watch.state().oracles.get_mut::<AutoCompaction>().keeps(plan.history);
         Self {
-            cluster: Cluster::new(world, plan, watch),
+            cluster: Cluster::with_draws(world, plan, draws, watch),
             history: Arc::default(),
             time: TimeHandle::current(),
             foreground: Clients::new(),
@@ -297,6 +270,7 @@ impl Run {
         let shared = Client::new(self.caller().0, &self.cluster.endpoints, CLIENT_TIMEOUT);
         *self.shared.lock().unwrap() = Some(shared);
         self.loads.each().for_each(|load| load.clone().start(self));
+        reach::note_faults_begin();
         let mut began = self.time.now_instant();
         let mut repairs = Vec::new();
         let mut is_forming = self.cluster.plan.early;
@@ -308,6 +282,7 @@ impl Run {
                 is_forming = false;
             }
             sleep_until(began + *at).await;
+            reach::set_context(std::mem::discriminant(fault));
             repairs.push(madsim::task::spawn(self.cluster.inflict(*fault)));
         }
         for repair in repairs {
@@ -367,7 +342,12 @@ impl Run {
 
     /// The random stream with this label. Do not rename labels: a seed's run depends on them.
     pub fn rng(&self, label: &str) -> RngStream {
-        self.cluster.world.rng.stream(label)
+        self.cluster.draws.stream(label)
+    }
+
+    /// Whether this further load runs.
+    pub(crate) fn has(&self, extra: Extra) -> bool {
+        self.cluster.draws.has(extra)
     }
 
     /// The recorder of a client's key operations.
@@ -416,7 +396,8 @@ impl Run {
         violations.extend(self.cluster.world.ledger.violations.all());
         violations.retain(|violation| self.cluster.plan.clocks_hold() || !by_lease(violation));
         violations.retain(|violation| {
-            violation.oracle != crate::oracle::timers::NOT_EARLY || self.cluster.plan.timers_hold()
+            violation.oracle != crate::oracle::timers::NOT_EARLY
+                || self.cluster.plan.timers_hold(self.has(Extra::SyncedClocks))
         });
         violations.retain(|violation| !known::excuses(violation.oracle, &violation.what));
         if !violations.is_empty() {

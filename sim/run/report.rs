@@ -90,6 +90,30 @@ pub struct Report {
     pub failed: Option<String>,
 }
 
+impl Report {
+    /// The report of a run that has recorded nothing.
+    pub(crate) fn empty(plan: Plan, verdict: Verdict) -> Self {
+        Self {
+            seed: Seed(0),
+            plan,
+            verdict,
+            trace: (0, 0),
+            elapsed: Duration::ZERO,
+            operations: (0, 0),
+            leaders: 0,
+            promises: 0,
+            snapshots: 0,
+            attempts: (0, 0),
+            marks: Hits::new(),
+            costs: Costs::new(),
+            history: Vec::new(),
+            recording: None,
+            stopped: None,
+            failed: None,
+        }
+    }
+}
+
 /// What a diagram shows.
 #[derive(Clone, Debug)]
 pub struct Recording {

@@ -11,8 +11,11 @@ use cairn_sim::bugs::{mutant, scenario};
 use cairn_sim::host::world::Seed;
 use cairn_sim::plan::Plan;
 use cairn_sim::plan::fault::Fault;
+use cairn_sim::run::job::Done;
+use cairn_sim::run::script::{Level, Script};
 use cairn_sim::run::shrink::{Case, shrink};
 use cairn_sim::run::{Mode, Report, Verdict, run_seed};
+use cairn_sim::search::{Method, Search, Settings};
 
 /// The seeds that CI runs.
 const SEEDS: std::ops::Range<u64> = 0..40;
@@ -121,6 +124,34 @@ fn a_plan_shrinks_to_what_it_takes() {
 }
 
 #[test]
+fn a_case_of_each_level_replays_from_its_file() {
+    let folder = tempfile::tempdir().unwrap();
+    for level in Level::ALL {
+        let script = Script::of_seed(11, level, Mode::default());
+        std::fs::write(folder.path().join("case.json"), serde_json::to_string(&script).unwrap()).unwrap();
+        let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
+        let output = sim.args(["run", "--case", "case.json"]).current_dir(&folder).output().unwrap();
+        let (hash, events) = script.run(Mode::default()).trace;
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert!(output.status.success() && text.contains(&format!("trace {hash:016x} of {events} ")), "{text}");
+    }
+}
+
+#[test]
+fn a_search_reaches_new_features_by_varying_what_it_has_kept() {
+    let mut search = Search::new(Settings { from: 1, levels: vec![Level::Control], learns: true, aim: None });
+    for _ in 0..60 {
+        let attempt = search.propose();
+        // With a fixed time for each run, the search makes the same choices on any machine.
+        let done = Done { seconds: 0.1, ..attempt.job.run(Mode::default()) };
+        assert_eq!(done.symptom, None, "{}\n{}", done.text, attempt.job.encode());
+        search.learn(&attempt, &done);
+    }
+    let finding = search.tallies().into_iter().filter(|tally| tally.features > 0);
+    assert_eq!(Vec::from_iter(finding.map(|tally| tally.method)), [Method::Fresh, Method::Mutated, Method::Continued]);
+}
+
+#[test]
 fn every_bug_can_be_planted() {
     let mutants = mutant::all();
     let files: BTreeSet<&str> = mutants.iter().flat_map(|mutant| mutant.edits.iter().map(|edit| &*edit.file)).collect();
@@ -147,6 +178,8 @@ fn a_mistake_is_refused_before_anything_runs() {
     };
     assert!(refusal("sweep --count 1 --jobs 0").contains("--jobs"));
     assert!(refusal("sweep --count 2 --from 18446744073709551615").contains("would end after"));
+    assert!(refusal("search --for soon").contains("soon"));
+    assert!(refusal("search --for 1s --out missing").contains("write missing/"));
     assert!(refusal("sweep --count 1 --json no/report.json").contains("write no/report.json"));
 
     let mut case = Case::of_seed(7, Mode::default());

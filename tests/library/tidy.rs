@@ -242,6 +242,19 @@ fn free_asynchronous_functions_are_public_only_for_other_crates() {
     }
 }
 
+#[cfg(feature = "sim")]
+#[test]
+fn the_simulator_lists_every_limit_that_it_may_make_small() {
+    let mut found = std::collections::BTreeSet::new();
+    let sources = sources();
+    for (_, text) in sources.iter().filter(|(path, _)| path.starts_with("crates")) {
+        for rest in text.split("limit!(").skip(1) {
+            found.extend(rest[..rest.find([',', ')']).unwrap()].rsplit(':').next());
+        }
+    }
+    assert_eq!(Vec::from_iter(found), cairn_sim::plan::limits::NAMES, "sim/plan/limits.rs lists them, sorted");
+}
+
 /// The names in the file's `sometimes!`.
 fn marks(text: &str) -> Vec<String> {
     let uses = text.match_indices("sometimes!(").map(|(at, word)| &text[at + word.len()..]);

@@ -11,7 +11,7 @@ mod certificates;
 mod pipe;
 mod port;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -165,6 +165,9 @@ struct State {
     /// Per-link overrides of `weather`.
     links: BTreeMap<(HostId, HostId), Weather>,
     draws: BTreeMap<(HostId, HostId), RngStream>,
+    /// The source of `draws`, and those that are to take its place.
+    source: Rng,
+    branches: VecDeque<(Duration, Rng)>,
     /// When each bandwidth-limited link will have drained its queue.
     busy: BTreeMap<(HostId, HostId), Instant>,
     /// Raft messages to replay, each with its due time. They use whichever connection exists then.
@@ -250,6 +253,8 @@ impl SimNetwork {
             weather: Weather::CALM,
             links: BTreeMap::new(),
             draws: BTreeMap::new(),
+            source: rng.clone(),
+            branches: VecDeque::new(),
             busy: BTreeMap::new(),
             ghosts: BTreeMap::new(),
             mishaps: Vec::new(),
@@ -425,6 +430,15 @@ impl SimNetwork {
         recent.filter(|(at, _)| span.contains(at)).map(|(_, hosts)| *hosts).collect()
     }
 
+    pub(crate) fn last_mishap(&self) -> Option<Duration> {
+        self.state.lock().unwrap().mishaps.last().map(|(at, _)| *at)
+    }
+
+    /// Gives all links new randomness at these moments, which are in order.
+    pub(crate) fn set_branches(&self, branches: impl Iterator<Item = (Duration, Rng)>) {
+        self.state.lock().unwrap().branches = branches.collect();
+    }
+
     fn note_mishap(&self, from: HostId, to: HostId) {
         self.state.lock().unwrap().mishaps.push((self.time.elapsed(), [from, to]));
     }
@@ -435,9 +449,13 @@ impl SimNetwork {
 
     /// The next draw of the link, below `bound`. Each link has its own stream, so that traffic on one never shifts another's.
     fn draw(&self, from: HostId, to: HostId, bound: u64) -> u64 {
-        let mut state = self.state.lock().unwrap();
+        let state = &mut *self.state.lock().unwrap();
+        while let Some((_, source)) = state.branches.pop_front_if(|(at, _)| *at <= self.time.elapsed()) {
+            state.source = source;
+            state.draws.clear();
+        }
         let stream = state.draws.entry((from, to));
-        let bits = stream.or_insert_with(|| self.rng.stream(&format!("network {from} {to}"))).bits();
+        let bits = stream.or_insert_with(|| state.source.stream(&format!("network {from} {to}"))).bits();
         io::scale(bits, bound)
     }
 

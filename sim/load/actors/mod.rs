@@ -94,7 +94,7 @@ impl Machine {
         self.kill();
         let ((io, node), machine) = (self.host.boot(), self.clone());
         let (process, handle) = (self.ledger.number(), node.clone());
-        let mut rng = self.cluster.world.rng.stream(&format!("actor process {process}"));
+        let mut rng = self.cluster.draws.stream(&format!("actor process {process}"));
         let client = match self.is_limited {
             true => Client::new(io.clone(), &self.cluster.endpoints, CLIENT_TIMEOUT).as_user(LIMITED, LIMITED),
             false => Client::new(self.cluster.plan.admit(io.clone()), &self.cluster.endpoints, CLIENT_TIMEOUT),
@@ -128,7 +128,7 @@ impl Machine {
     fn caller(&self) -> Option<(Caller, NodeHandle)> {
         let (process, system, node) = self.process.lock().unwrap().clone()?;
         let (ledger, sender) = (self.ledger.clone(), self.ledger.number());
-        let rng = self.cluster.world.rng.stream(&format!("actor caller {sender}"));
+        let rng = self.cluster.draws.stream(&format!("actor caller {sender}"));
         Some((Caller { system, ledger, rng, process, is_limited: self.is_limited, id: (sender, 0) }, node))
     }
 

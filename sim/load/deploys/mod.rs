@@ -25,6 +25,7 @@ use crate::host::world::{Down, Host};
 use crate::oracle::deploys::{GRACEFUL, Ledger, TRIAL};
 use crate::oracle::jobs::Patience;
 use crate::oracle::recovery::RECOVERY_MAX;
+use crate::plan::draws::Extra;
 use crate::run::{GoesOn, Run, Verdict};
 
 const DEFECTS: [Defect; 5] =
@@ -219,7 +220,7 @@ impl Deploys {
         let customers = self.nodes.lock().unwrap()[0].clone();
         let count = self.nodes.lock().unwrap().len() - 1;
         for name in ["customer 1", "customer 2"] {
-            let rng = cluster.world.rng.stream(&format!("{name} {}", rng.bits()));
+            let rng = cluster.draws.stream(&format!("{name} {}", rng.bits()));
             customers.handle.spawn(self.clone().shop(customers.system.clone(), rng));
         }
         let mut steps = 0;
@@ -281,7 +282,7 @@ impl Deploys {
 #[async_trait(?Send)]
 impl Load for Deploys {
     fn start(self: Arc<Self>, run: &Run) {
-        if run.cluster.plan.has_deploys() {
+        if run.has(Extra::Deploys) {
             self.itself.get_or_init(|| Arc::downgrade(&self));
             let (cluster, rng) = (run.cluster.clone(), run.rng("deploys of actors"));
             run.background.start(&run.caller().1, |goes_on| async move {
@@ -293,7 +294,7 @@ impl Load for Deploys {
 
     /// The singleton, the group and the virtual actors are back, and have worked off what was accepted.
     async fn healed(&self, run: &Run) -> Result<(), Verdict> {
-        if !run.cluster.plan.has_deploys() {
+        if !run.has(Extra::Deploys) {
             return Ok(());
         }
         let patience = Patience::begin(RECOVERY_MAX * 2);

@@ -98,7 +98,7 @@ pub struct Services {
 impl Load for Services {
     async fn prepare(self: Arc<Self>, run: &Run) {
         let plan = &run.cluster.plan;
-        if !plan.runs_services(&run.cluster.world.rng) {
+        if !run.cluster.runs_services() {
             return;
         }
         self.is_active.store(true, Ordering::Relaxed);

@@ -29,6 +29,7 @@ use crate::oracle::jobs::Patience;
 use crate::oracle::repositories::KEPT;
 use crate::oracle::served::LABEL;
 use crate::oracle::volume_backups::{FREEZE_LIMIT, Start};
+use crate::plan::draws::Extra;
 use crate::run::{Run, Verdict};
 
 const BANK: &str = "bank";
@@ -86,8 +87,7 @@ pub(super) const MODES: &[MaintenanceMode] = {
 pub(crate) struct VolumeBackups;
 
 fn is_active(run: &Run) -> bool {
-    let plan = &run.cluster.plan;
-    plan.runs_services(&run.cluster.world.rng) && (plan.has_backups() || run.rng("has backups of volumes").chance(400))
+    run.cluster.runs_services() && run.has(Extra::VolumeBackups)
 }
 
 fn address_of(run: &Run) -> &'static str {

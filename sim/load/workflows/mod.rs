@@ -27,6 +27,7 @@ use crate::host::timer::sleep;
 use crate::oracle::chores::{CHORE, Chores};
 use crate::oracle::recovery::RECOVERY_MAX;
 use crate::oracle::workflows::{self, HELPERS_MAX, Ledger, Life, Started};
+use crate::plan::draws::Extra;
 use crate::run::{Run, Verdict};
 
 /// The workflow that runs programs.
@@ -291,7 +292,7 @@ impl Workflows {
 impl Load for Workflows {
     async fn prepare(self: Arc<Self>, run: &Run) {
         let plan = &run.cluster.plan;
-        if plan.submitters == 0 || !(plan.has_workflows || run.rng("workflows").chance(250)) {
+        if plan.submitters == 0 || !(plan.has_workflows || run.has(Extra::Workflows)) {
             return;
         }
         let features = Features { is_modern: plan.old == 0, has_quota: plan.keys_quota.is_some() };

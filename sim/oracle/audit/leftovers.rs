@@ -44,7 +44,7 @@ pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault>
             }
         }
         let Some(place) = scene.place(id) else { continue };
-        for copy in scene.cluster.members[place].host.launcher.copies() {
+        for copy in scene.truth.machines[place].copies.iter().flatten() {
             let Some(volume) = scene.volumes.iter().find(|volume| volume.name == copy.name) else { continue };
             let is_of_move = matches!(copy.role(), CopyRole::Partial | CopyRole::Incoming | CopyRole::Outgoing);
             let is_needed = !volume.orders.is_empty() || scene.place(volume.home).is_none();
@@ -64,10 +64,9 @@ pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault>
 }
 
 fn sessions(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {
-    let watched = scene.cluster.watch.state();
     scene.rows.scan(Table::Sessions, ALL, &mut |key, _| {
         let id = u64::from_be_bytes(key.try_into().expect("a session's key is its id"));
-        if watched.oracles.get::<Sessions>().idle(id).is_some_and(|idle| idle > SESSION_TTL) {
+        if scene.truth.oracles.get::<Sessions>().idle(id).is_some_and(|idle| idle > SESSION_TTL) {
             doubts.raise(NONE_LEFT, Needs::Quorum, SOON, format!("session {id} is idle, and is still there"));
         }
         Ok(ControlFlow::Continue(()))
@@ -75,9 +74,8 @@ fn sessions(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {
 }
 
 fn leases(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {
-    let watched = scene.cluster.watch.state();
     for lease in lease::all(scene.head, scene.rows)?.leases {
-        let Some((ttl, renewed)) = watched.oracles.get::<KeyLeases>().last_renewal(lease.id) else { continue };
+        let Some((ttl, renewed)) = scene.truth.oracles.get::<KeyLeases>().last_renewal(lease.id) else { continue };
         if ClusterTime(scene.head.cluster_time_ms) > renewed + ttl {
             // A renewal that needed no write, or the grace of a new term, adds at most another TTL.
             let what = format!("lease {} of {ttl:?} is still there, and was last renewed at {renewed:?}", lease.id);

@@ -4,8 +4,9 @@
 //! A doubt that lasts longer is a violation, unless the simulator has [disturbed](crate::cluster::disturbances) the
 //! quorum or one of the doubt's machines meanwhile. The fault of one other machine is no excuse.
 //!
-//! | file | rules |
+//! | file | has |
 //! |---|---|
+//! | `truth` | what the rules compare the state with |
 //! | `statuses` | each status is true |
 //! | `stops` | each stop has a cause, and reaches its program |
 //! | `pace` | an update replaces few instances at once |
@@ -16,6 +17,7 @@ mod leftovers;
 mod pace;
 mod statuses;
 mod stops;
+mod truth;
 mod work;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +35,8 @@ use cairn_state::{format, job, task, volume, worker};
 use madsim::time::TimeHandle;
 
 pub(crate) use self::stops::Orders;
+pub(crate) use self::truth::{Machine, Truth};
 use super::processes::Process;
-use crate::cluster::Cluster;
 use crate::cluster::disturbances::Scope;
 use crate::plan::fault::Place;
 
@@ -83,7 +85,7 @@ pub(crate) struct Audit {
 
 /// The state and the truth at one moment.
 struct Scene<'a> {
-    cluster: &'a Cluster,
+    truth: &'a Truth<'a>,
     now: Duration,
     head: &'a Head,
     rows: &'a View,
@@ -107,19 +109,19 @@ impl Doubts {
 
 impl Audit {
     /// Audits the state of the leader. A read that fails is that member's own matter.
-    pub(crate) fn run(&mut self, cluster: &Cluster, state: &StateReader) {
-        let _ = self.try_run(cluster, state);
+    pub(crate) fn run(&mut self, truth: &Truth<'_>, state: &StateReader) {
+        let _ = self.try_run(truth, state);
     }
 
-    fn try_run(&mut self, cluster: &Cluster, state: &StateReader) -> Result<(), Fault> {
+    fn try_run(&mut self, truth: &Truth<'_>, state: &StateReader) -> Result<(), Fault> {
         let ((head, rows), now) = (state.view()?, TimeHandle::current().elapsed());
         // Older formats keep the faults of their releases.
         if head.format < format::NEWEST {
-            cluster.disturbances.note(Scope::Cluster, now);
+            truth.disturbances.note(Scope::Cluster, now);
             self.last = (now, Vec::new());
             return Ok(());
         }
-        let (scene, mut doubts) = (Scene::read(cluster, &head, &rows)?, Doubts::default());
+        let (scene, mut doubts) = (Scene::read(truth, &head, &rows)?, Doubts::default());
         statuses::audit(&scene, &mut doubts)?;
         stops::audit(&scene, &mut doubts, &mut self.judged)?;
         pace::audit(&scene, &mut self.paces)?;
@@ -172,7 +174,7 @@ impl Audit {
 }
 
 impl<'a> Scene<'a> {
-    fn read(cluster: &'a Cluster, head: &'a Head, rows: &'a View) -> Result<Self, Fault> {
+    fn read(truth: &'a Truth<'a>, head: &'a Head, rows: &'a View) -> Result<Self, Fault> {
         let mut tasks = Vec::new();
         task::each_live(rows, |task| tasks.push(task))?;
         let mut jobs = BTreeMap::new();
@@ -181,20 +183,20 @@ impl<'a> Scene<'a> {
             jobs.insert(job.name.clone(), (job, spec));
         }
         let (workers, volumes) = (worker::of_members(rows)?, volume::all(rows)?);
-        Ok(Self { cluster, now: TimeHandle::current().elapsed(), head, rows, tasks, jobs, workers, volumes })
+        Ok(Self { truth, now: TimeHandle::current().elapsed(), head, rows, tasks, jobs, workers, volumes })
     }
 
     fn violate(&self, promise: &'static str, what: String) {
-        self.cluster.watch.violations.add(promise, what);
+        self.truth.violations.add(promise, what);
     }
 
     /// The place of a member whose machine still has its disk.
     fn place(&self, id: u64) -> Option<Place> {
-        self.cluster.members.iter().position(|member| member.id() == Some(NodeId(id)) && !member.is_removed())
+        self.truth.machines.iter().position(|machine| machine.id == Some(NodeId(id)) && !machine.is_removed)
     }
 
     fn process(&self, token: u64) -> Option<Process> {
-        self.cluster.world.ledger.processes().all.get(&Token(token)).cloned()
+        self.truth.ledger.processes().all.get(&Token(token)).cloned()
     }
 
     /// The tasks that have an attempt on a worker.
@@ -205,7 +207,7 @@ impl<'a> Scene<'a> {
     /// Whether nothing that is needed has been disturbed from `from` on. With `survives_server`, one server or one of its
     /// links may have been, if the others are a quorum and recover as soon as by default.
     fn could_work(&self, needs: Needs, from: Duration, survives_server: bool) -> bool {
-        let (plan, scopes) = (&self.cluster.plan, self.cluster.disturbances.since(from));
+        let (plan, scopes) = (self.truth.plan, self.truth.disturbances.since(from));
         let is_hit = match needs {
             Needs::Quorum => scopes.contains(&Scope::Cluster),
             Needs::Machine(place) => scopes.iter().any(|scope| scope.touches(place)),
@@ -216,21 +218,21 @@ impl<'a> Scene<'a> {
     }
 
     fn survives_server(&self) -> bool {
-        self.cluster.watch.voters().is_some_and(|voters| voters.len() >= 3) && self.cluster.plan.recovers_as_usual()
+        self.truth.voters >= 3 && self.truth.plan.recovers_as_usual()
     }
 
     fn describe_disturbances(&self, from: Duration) -> String {
-        let role = |place: Place| if place < self.cluster.plan.nodes { "server" } else { "worker" };
+        let role = |place: Place| if place < self.truth.plan.nodes { "server" } else { "worker" };
         let describe = |scope| match scope {
             Scope::Machine(place) => format!("a {} (place {place})", role(place)),
             Scope::Link(one, other) => format!("a link from a {} to a {} ({one} and {other})", role(one), role(other)),
             Scope::Cluster => "the cluster".into(),
         };
-        let all: Vec<String> = self.cluster.disturbances.since(from).into_iter().map(describe).collect();
+        let all: Vec<String> = self.truth.disturbances.since(from).into_iter().map(describe).collect();
         let text =
             if all.is_empty() { "nothing was disturbed".into() } else { format!("disturbed: {}", all.join(", ")) };
-        let is_healed = self.cluster.healed_at.get().is_some_and(|healed| *healed < from);
-        match self.cluster.plan.has_bulk() && !is_healed {
+        let is_healed = self.truth.healed_at.is_some_and(|healed| healed < from);
+        match self.truth.plan.has_bulk() && !is_healed {
             true => format!("{text}; large values went over thin links"),
             false => text,
         }

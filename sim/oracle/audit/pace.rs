@@ -99,11 +99,10 @@ impl<'a> Service<'a> {
 
     /// Whether the audit has seen all that users have asked for. A stop and a start between two audits end all instances.
     fn follows(&self, before: &Pace) -> bool {
-        let watched = self.scene.cluster.watch.state();
         let since = before.at.saturating_sub(GAP_MAX);
         self.scene.now - before.at <= GAP_MAX
             && (before.job.version..=before.job.version + 1).contains(&self.job.version)
-            && watched.oracles.get::<Orders>().count_since(&self.job.name, since) <= 1
+            && self.scene.truth.oracles.get::<Orders>().count_since(&self.job.name, since) <= 1
     }
 
     fn compare(&self, before: Pace, pace: &mut Pace) -> Result<(), Fault> {
@@ -152,8 +151,9 @@ impl<'a> Service<'a> {
         let is_reachable = self
             .scene
             .place(attempt.worker)
-            .is_some_and(|place| !self.scene.cluster.disturbances.since(from).iter().any(|scope| scope.touches(place)));
+            .is_some_and(|place| !self.scene.truth.disturbances.since(from).iter().any(|scope| scope.touches(place)));
         is_reachable
+            && !self.scene.truth.oracles.get::<Orders>().stopped.contains(&row.id)
             && row.preempted_by == 0
             && row.instance.as_ref().is_some_and(|instance| !instance.silent && !instance.restart_wanted)
             && !self.is_draining(attempt.worker)
@@ -187,7 +187,7 @@ impl<'a> Service<'a> {
     fn is_wanted(&self, place: u32) -> bool {
         match self.count {
             Some(count) => place < count,
-            None => self.instances.iter().any(|(_, instance)| instance.place == place),
+            None => self.instances.iter().any(|(_, instance)| instance.place == place && !instance.silent),
         }
     }
 

@@ -5,15 +5,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_model::error::Fault;
-use cairn_model::io::Launcher as _;
 use cairn_model::limits::KEPT_LEASE;
 use cairn_model::proto::etcdserverpb::RangeRequest;
-use cairn_model::proto::v1::{Attempt, Instance, Task, TaskPhase, WorkerStatus};
+use cairn_model::proto::v1::{Attempt, Instance, Job, JobSpec, Task, TaskPhase, WorkerStatus};
 use cairn_state::kv::Store;
 use cairn_state::{task, volume};
 
 use super::{Doubts, Needs, Orders, PROMPT, SOON, Scene, title};
-use crate::oracle::membership::Membership;
 use crate::oracle::outcomes;
 use crate::oracle::processes::Process;
 use crate::oracle::services::address;
@@ -38,7 +36,7 @@ pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault>
         attempt_status(scene, task, attempt, doubts);
     }
     for task in &scene.tasks {
-        if let Some(why) = outcomes::wrong_history(task, &scene.cluster.world.ledger) {
+        if let Some(why) = outcomes::wrong_history(task, scene.truth.ledger) {
             let what = format!("task {}: {why}", task.id);
             // The leader's state may be a moment behind.
             doubts.raise(outcomes::HISTORY, Needs::Quorum, PROMPT, what);
@@ -50,8 +48,8 @@ pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault>
 
 /// A new term has begun.
 pub(super) fn check_election(scene: &Scene<'_>) {
-    let from = scene.now.saturating_sub(SOON + 4 * scene.cluster.plan.election_timeout_max());
-    let loses_messages = scene.cluster.plan.weather.lose_permille > 0;
+    let from = scene.now.saturating_sub(SOON + 4 * scene.truth.plan.election_timeout_max());
+    let loses_messages = scene.truth.plan.weather.lose_permille > 0;
     if !loses_messages && scene.could_work(Needs::Quorum, from, false) {
         let what = format!("term {} has begun; {}", scene.head.applied_term, scene.describe_disturbances(from));
         scene.violate("no election without a fault", what);
@@ -61,13 +59,13 @@ pub(super) fn check_election(scene: &Scene<'_>) {
 fn workers(scene: &Scene<'_>, doubts: &mut Doubts) {
     for worker in &scene.workers {
         let Some(place) = scene.place(worker.id) else { continue };
-        let (id, host, status) = (worker.id, &scene.cluster.members[place].host, worker.status());
-        if !host.is_up() {
+        let (id, machine, status) = (worker.id, &scene.truth.machines[place], worker.status());
+        if let Some(off_for) = machine.off_for {
             // Only the server that has a worker's stream sees it close.
-            let went_off = scene.now - host.off_for().unwrap_or_default();
+            let went_off = scene.now - off_for;
             let was_watched = scene.could_work(Needs::Quorum, went_off.saturating_sub(PROMPT), false);
             // The loss of a server allows more time than its worker stays online, but the leader suspects it all the same.
-            let is_due = place < scene.cluster.plan.nodes || status == WorkerStatus::Online && was_watched;
+            let is_due = place < scene.truth.plan.nodes || status == WorkerStatus::Online && was_watched;
             if is_due && !worker.is_suspect {
                 doubts.raise(WORKERS, Needs::Quorum, PROMPT, format!("worker {id} is off, and is no suspect"));
             }
@@ -87,14 +85,13 @@ fn workers(scene: &Scene<'_>, doubts: &mut Doubts) {
         if worker.lease_ms > 0 || worker.away_ms > 0 {
             raise(format!("worker {id} runs, and counts as away"));
         }
-        if worker.capacity != Some(host.launcher.resources()) {
+        if worker.capacity != Some(machine.resources) {
             raise(format!("worker {id} has other resources than {:?}", worker.capacity));
         }
     }
     for id in &scene.head.suspect_servers {
         let needs = scene.place(*id).map_or(Needs::Quorum, Needs::Machine);
-        let servers = scene.cluster.watch.state().oracles.get::<Membership>().servers();
-        if scene.place(*id).is_some() || !servers.contains(id) {
+        if scene.place(*id).is_some() || !scene.truth.servers.contains(id) {
             doubts.raise(WORKERS, needs, 2 * SOON, format!("server {id} is a suspect"));
         }
     }
@@ -102,7 +99,7 @@ fn workers(scene: &Scene<'_>, doubts: &mut Doubts) {
 
 /// How long a node that has stopped may keep its lease. The cluster waits a tenth longer, because clocks drift.
 fn kept(scene: &Scene<'_>) -> Duration {
-    if scene.cluster.plan.keeps_tasks { KEPT_LEASE.mul_f64(1.1) } else { Duration::ZERO }
+    if scene.truth.plan.keeps_tasks { KEPT_LEASE.mul_f64(1.1) } else { Duration::ZERO }
 }
 
 fn attempt_status(scene: &Scene<'_>, task: &Task, attempt: &Attempt, doubts: &mut Doubts) {
@@ -112,7 +109,7 @@ fn attempt_status(scene: &Scene<'_>, task: &Task, attempt: &Attempt, doubts: &mu
         if let Some(place) = place {
             doubts.raise(ATTEMPTS, Needs::Machine(place), PROMPT, format!("{name} has ended unreported"));
         }
-        let is_off = place.is_none_or(|place| !scene.cluster.members[place].host.is_up());
+        let is_off = place.is_none_or(|place| scene.truth.machines[place].off_for.is_some());
         if is_off && task.instance.as_ref().is_none_or(|it| !it.silent && it.retired_ms == 0 && !task.stop_wanted) {
             let kept = if task.instance.is_none() { kept(scene) } else { Duration::ZERO };
             let patience = LOSS_KNOWN + kept + task::disconnect(task).mul_f64(1.1);
@@ -176,17 +173,26 @@ fn addresses(scene: &Scene<'_>, doubts: &mut Doubts) {
         };
         let is_offered =
             !instance.is_withheld && !task.stop_wanted && !instance.restart_wanted && task.preempted_by == 0;
-        if is_offered && let Some((process, port)) = scene.process(attempt.token).zip(instance.ports.first()) {
+        // A version without a port ends the publishing at once.
+        let has_port =
+            |(_, spec): &(Job, JobSpec)| spec.steps.iter().flat_map(|it| &it.options).any(|it| !it.ports.is_empty());
+        let is_published = scene.jobs.get(&task.job).is_some_and(|job| job.1.service.is_some() && has_port(job));
+        if is_offered
+            && is_published
+            && let Some((process, port)) = scene.process(attempt.token).zip(instance.ports.first())
+        {
             let key = format!("/services/{}/{}", task.job, instance.place);
             offers.entry(key).or_default().push((process.host, port.number as u16));
         }
     }
-    let was_damaged = scene.cluster.watch.state().oracles.get::<Orders>().has_written_address;
-    let patience = if was_damaged { PROMPT + KEYS_REPAIRED } else { PROMPT };
+    let orders = scene.truth.oracles.get::<Orders>();
+    let patience = if orders.has_written_address { PROMPT + KEYS_REPAIRED } else { PROMPT };
     for row in &found.kvs {
         let key = String::from_utf8_lossy(&row.key);
         let offered = offers.remove(&*key).unwrap_or_default();
-        if !address(row).is_some_and(|at| offered.contains(&at)) {
+        // A client's own key stays unless a service publishes there.
+        let is_foreign = offered.is_empty() && address(row).is_none() && orders.has_written_address;
+        if !is_foreign && !address(row).is_some_and(|at| offered.contains(&at)) {
             let what = format!("{key} of revision {} is no healthy instance's address", row.mod_revision);
             doubts.raise(PUBLISHED, Needs::Quorum, patience, what);
         }
@@ -200,7 +206,7 @@ fn volumes(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {
     let all = volume::list(scene.rows, &|_| true)?.copies;
     for worker in &scene.workers {
         let Some(place) = scene.place(worker.id) else { continue };
-        let mut stored = scene.cluster.members[place].host.launcher.copies();
+        let Some(mut stored) = scene.truth.machines[place].copies.clone() else { continue };
         let mut listed =
             Vec::from_iter(all.iter().filter(|it| it.worker == worker.id).filter_map(|it| it.copy.clone()));
         for copies in [&mut stored, &mut listed] {

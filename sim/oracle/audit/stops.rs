@@ -7,16 +7,16 @@ use std::time::Duration;
 use cairn_model::entry::Body;
 use cairn_model::error::Fault;
 use cairn_model::ids::Index;
-use cairn_model::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use cairn_model::proto::etcdserverpb::request_op::Request;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{Attempt, Command, Instance, Task};
+use cairn_model::proto::v1::{Attempt, Command, Instance, Task, run_record};
 use cairn_state::{job, task};
 use prost::Message as _;
 
 use super::{Doubts, Needs, PROMPT, SOON, Scene, title};
 use crate::cluster::disturbances::Scope;
-use crate::oracle::processes::Process;
+use crate::oracle::processes::{KILL_GRACE, Process};
 use crate::oracle::{Applied, Disks, Oracle, Violations};
 
 const CAUSE: &str = "each stop has a cause";
@@ -25,7 +25,6 @@ const ELSEWHERE: &str = "a fault costs no work elsewhere";
 
 /// A disturbance or an order may take effect this much later.
 const AFTERMATH: Duration = Duration::from_secs(30);
-const KILL_GRACE: Duration = Duration::from_secs(5);
 const RESTART_AFTER: Duration = Duration::from_secs(20);
 /// The pause between the withdrawal of an address and the stop.
 const RETIRE_PAUSE: Duration = Duration::from_secs(10);
@@ -39,9 +38,27 @@ pub(crate) struct Orders {
     other: Duration,
     /// A client has changed a key in which an address is published.
     pub(super) has_written_address: bool,
+    /// The tasks that users have stopped.
+    pub(super) stopped: BTreeSet<u64>,
 }
 
 impl Orders {
+    fn note_keys(&mut self, request: &Request) {
+        const PREFIX: &[u8] = b"/services/";
+        match request {
+            Request::RequestPut(put) => self.has_written_address |= put.key.starts_with(PREFIX),
+            Request::RequestDeleteRange(delete) => {
+                let is_before = &*delete.key < PREFIX && !delete.range_end.is_empty();
+                self.has_written_address |= delete.key.starts_with(PREFIX) || is_before;
+            }
+            Request::RequestTxn(txn) => {
+                let operations = txn.success.iter().chain(&txn.failure);
+                operations.flat_map(|operation| &operation.request).for_each(|request| self.note_keys(request));
+            }
+            Request::RequestRange(_) => {}
+        }
+    }
+
     /// How many orders have named a job, from `from` on.
     pub(super) fn count_since(&self, job: &str, from: Duration) -> usize {
         self.by_job.get(job).map_or(0, |times| times.iter().rev().take_while(|at| **at >= from).count())
@@ -60,8 +77,21 @@ impl Oracle for Orders {
             return;
         }
         self.last = applied.entry.index;
-        for kind in commands.iter().filter_map(|command| Command::decode(&**command).ok()?.kind) {
+        let mut kinds = Vec::from_iter(commands.iter().filter_map(|command| Command::decode(&**command).ok()?.kind));
+        while let Some(kind) = kinds.pop() {
             let job = match kind {
+                Kind::Batch(batch) => {
+                    kinds.extend(batch.commands.into_iter().filter_map(|command| command.kind));
+                    continue;
+                }
+                Kind::RecordRuns(request) => {
+                    for record in request.records {
+                        if let Some(run_record::Kind::Change(command)) = record.kind {
+                            kinds.extend(Command::decode(command).ok().and_then(|command| command.kind));
+                        }
+                    }
+                    continue;
+                }
                 Kind::PutJob(put) => put.spec.unwrap_or_default().name,
                 Kind::StopJob(stop) => stop.name,
                 Kind::ControlJob(control) => control.name,
@@ -76,8 +106,20 @@ impl Oracle for Orders {
                     self.other = applied.at;
                     continue;
                 }
-                Kind::Put(PutRequest { key, .. }) | Kind::DeleteRange(DeleteRangeRequest { key, .. }) => {
-                    self.has_written_address |= key.starts_with(b"/services/");
+                Kind::StopTask(stop) => {
+                    self.stopped.insert(stop.id);
+                    continue;
+                }
+                Kind::Put(put) => {
+                    self.note_keys(&Request::RequestPut(put));
+                    continue;
+                }
+                Kind::DeleteRange(delete) => {
+                    self.note_keys(&Request::RequestDeleteRange(delete));
+                    continue;
+                }
+                Kind::Txn(txn) => {
+                    self.note_keys(&Request::RequestTxn(txn));
                     continue;
                 }
                 _ => continue,
@@ -117,9 +159,9 @@ pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts, judged: &mut BTreeSe
             check_restart(scene, task, attempt);
         }
     }
-    for (task, token, host) in scene.cluster.world.ledger.live() {
+    for (task, token, host) in scene.truth.ledger.live() {
         let is_known = scene.assigned().any(|(_, attempt)| attempt.token == token.0);
-        let place = scene.cluster.members.iter().position(|it| it.host.id == host && !it.is_removed());
+        let place = scene.truth.machines.iter().position(|it| it.host == host && !it.is_removed);
         let is_stopping = scene.process(token.0).is_some_and(|process| process.stop_ordered.is_some());
         if let Some(place) = place.filter(|_| !is_known && !is_stopping) {
             let what = format!("attempt {token} of task {task} is not assigned, and runs on host {host}");
@@ -131,20 +173,20 @@ pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts, judged: &mut BTreeSe
 
 /// Judges the attempts that have ended for the sake of their worker.
 fn losses(scene: &Scene<'_>) {
-    let losses = std::mem::take(&mut scene.cluster.world.ledger.processes().losses);
+    let losses = std::mem::take(&mut scene.truth.ledger.processes().losses);
     for (token, reason) in losses {
         let Some(Process { host, task, stop_ordered, ended: Some(ended), .. }) = scene.process(token.0) else {
             continue;
         };
-        let Some(place) = scene.cluster.members.iter().position(|it| it.host.id == host && !it.is_removed()) else {
+        let Some(place) = scene.truth.machines.iter().position(|it| it.host == host && !it.is_removed) else {
             continue;
         };
         let from = stop_ordered.unwrap_or(ended).saturating_sub(SOON);
-        let scopes = scene.cluster.disturbances.since(from);
+        let scopes = scene.truth.disturbances.since(from);
         // A machine has other links than the one that is broken.
         let is_own = scopes.contains(&Scope::Machine(place));
         if !is_own && scene.could_work(Needs::Quorum, from, true) {
-            let plan = &scene.cluster.plan;
+            let plan = scene.truth.plan;
             let disturbed = match Vec::from_iter(
                 scopes.into_iter().filter(|it| (0..plan.nodes).any(|server| it.touches(server))),
             )[..]
@@ -188,16 +230,16 @@ fn has_cause(scene: &Scene<'_>, task: &Task, instance: &Instance, process: &Proc
         || scene.volumes.iter().any(|volume| !volume.orders.is_empty());
     let since = if may_have_waited { process.launched } else { process.stop_ordered.unwrap_or(scene.now) };
     let from = since.saturating_sub(AFTERMATH);
-    let watched = scene.cluster.watch.state();
-    let orders = watched.oracles.get::<Orders>();
-    let was_ordered = orders.other >= from || orders.count_since(&job.name, from) > 0;
-    let was_disturbed = !scene.cluster.disturbances.since(from).is_empty();
+    let orders = scene.truth.oracles.get::<Orders>();
+    let was_ordered =
+        orders.stopped.contains(&task.id) || orders.other >= from || orders.count_since(&job.name, from) > 0;
+    let was_disturbed = !scene.truth.disturbances.since(from).is_empty();
     // Broken connections can keep a worker silent until a stand-in starts. That gives way when the worker is heard again.
     let is_original = |other: &Task| {
         let stays = other.instance.as_ref().is_some_and(|it| it.place == instance.place && it.retired_ms == 0);
         other.job == task.job && other.id < task.id && stays && !other.stop_wanted
     };
-    if scene.cluster.may_have_flickered(from) && scene.assigned().any(|(other, _)| is_original(other)) {
+    if scene.truth.may_have_flickered(from) && scene.assigned().any(|(other, _)| is_original(other)) {
         return Ok(true);
     }
     Ok(!is_current || is_rolling || depends_on_others || was_ordered || was_disturbed || process.fell_silent.is_some())

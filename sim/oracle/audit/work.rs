@@ -129,7 +129,7 @@ fn of_service(
     let is_settled = job.good_version == job.version && !job.paused && scene.workers.iter().all(|it| !it.drain_wanted);
     if is_settled && !service.on_all_workers && running > service.count as usize {
         // A restart or a rebalance has more instances while it lasts, so each order gives the service time anew.
-        let orders = scene.cluster.watch.state().oracles.get::<Orders>().epoch(&job.name);
+        let orders = scene.truth.oracles.get::<Orders>().epoch(&job.name);
         let what = format!("{name} has more than {} instances, after the orders {orders:?}", service.count);
         doubts.raise(GOES_ON, Needs::AllMachines, SHORTFALL_MAX, what).unless_listed = Some(job.name.clone());
     }

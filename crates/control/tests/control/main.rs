@@ -3,6 +3,5 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // tests use the operating system
 
 mod golden;
-mod incidents;
 mod tasks;
 mod vm_placement;

@@ -1,4 +1,4 @@
-//! The file format of recorded logs, and the state that they run on. The recorder in `crates/generator` shares this file.
+//! The file format of recorded logs, and the state that they run on. The recorder in `crates/harness` shares this file.
 //!
 //! A file is one [`Logs`] message, compressed with zstd. Released files are never rewritten, so these messages may only
 //! gain fields, and the executor must not change.

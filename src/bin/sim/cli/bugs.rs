@@ -4,21 +4,23 @@ use std::path::Path;
 
 use cairn_sim::bugs::mutant::{self, Effort, Mutant};
 use cairn_sim::bugs::scenario::{self, Scenario};
-use cairn_sim::host::world::Seed;
 use cairn_sim::model;
 use cairn_sim::run::Mode;
+use cairn_sim::run::job::Job;
+use cairn_sim::run::script::{Level, Script};
 use cairn_sim::run::shrink::Case;
 
-use super::{child, usage, write_json};
+use super::{Setting, child, usage, write_json};
 
 /// Plants bugs and prints how many seeds it takes to detect each. Returns the exit status.
-pub fn mutants(names: &[String], effort: Effort, mode: Mode) -> i32 {
+pub fn mutants(names: &[String], effort: Effort, setting: Setting) -> i32 {
+    let (mode, level) = (setting.mode, setting.level.unwrap_or_default());
     let all = mutant::all();
     if let Some(unknown) = names.iter().find(|name| !all.iter().any(|mutant| mutant.name == **name)) {
         return usage(&format!("there is no bug {unknown} in sim/bugs/mutants.toml"));
     }
     let is_wanted = |mutant: &&Mutant| match names.is_empty() {
-        true => !mode.model || mutant.is_in(&model::RUNS),
+        true => level != Level::Core || mutant.is_in(&model::RUNS),
         false => names.contains(&mutant.name),
     };
     let sound = child::Pool::new(Mode { mutant: None, ..mode });
@@ -28,12 +30,11 @@ pub fn mutants(names: &[String], effort: Effort, mode: Mode) -> i32 {
         let mode = Mode { mutant: Some(mutant.name.clone().leak()), ..mode };
         let pool = child::Pool::new(mode);
         let notices = |seed, without| {
-            if !mode.model && !mutant.may_show(&mode.plan(Seed(seed))) {
+            if level == Level::Nodes && !mutant.may_show_in(&setting.script(seed).to_string()) {
                 return Ok(None);
             }
-            let run = |pool: &child::Pool| {
-                pool.run(child::Job { without, ..child::Job::of_seed(seed) }).map(|done| done.symptom)
-            };
+            let job = Job::of(Script::of_seed(seed, level, Mode { without, ..mode }));
+            let run = |pool: &child::Pool| pool.run(&job).map(|done| done.symptom);
             match run(&pool)? {
                 Some(_) if let Some(symptom) = run(&sound)? => {
                     Err(format!("seed {seed} fails without a planted bug: {symptom}"))
@@ -72,7 +73,7 @@ pub fn scenarios(folder: &Path, effort: Effort, stores_seeds: bool, mode: Mode) 
         let bug: &'static str = bug.name.clone().leak();
         let broken = child::Pool::new(Mode { mutant: Some(bug), ..mode });
         let run = |pool: &child::Pool, seed| {
-            pool.run(child::Job::of(&Case { seed, plan: case.plan.clone() })).map(|done| done.symptom)
+            pool.run(&Job::of(Script::Nodes(Case { seed, plan: case.plan.clone() }.into()))).map(|done| done.symptom)
         };
         let notices = |seed, _| match run(&broken, seed)?.filter(|oracle| oracle == by) {
             Some(_) if let Some(symptom) = run(&sound, seed)? => {

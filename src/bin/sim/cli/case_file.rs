@@ -6,15 +6,18 @@ use std::path::Path;
 use cairn_model::limits::MESSAGE_BYTES_MAX;
 use cairn_sim::plan::Plan;
 use cairn_sim::plan::fault::Places;
+use cairn_sim::run::script::{Level, Script};
 use cairn_sim::run::shrink::Case;
+use serde_json::Value;
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// Reads and checks a case. Warns of unknown fields, which another version may have written.
+/// Reads and checks a case. Warns of unknown fields, which another version may have written. A file that names no
+/// level has only a seed and a plan, and runs at `level`.
 ///
 /// # Errors
 /// The file cannot be read, or its plan cannot be run.
-pub fn read(path: &Path) -> Result<Case, String> {
+pub fn read(path: &Path, level: Option<Level>) -> Result<Script, String> {
     let parse = || {
         let mut text = String::new();
         let file = std::fs::File::open(path).map_err(|error| error.to_string())?;
@@ -22,19 +25,42 @@ pub fn read(path: &Path) -> Result<Case, String> {
         if text.len() as u64 > FILE_BYTES_MAX {
             return Err(format!("it has more than {FILE_BYTES_MAX} bytes"));
         }
-        let json: serde_json::Value =
+        let json: Value =
             serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| error.to_string())?;
-        let case: Case = serde_path_to_error::deserialize(&json).map_err(|error| error.to_string())?;
-        let known = serde_json::to_value(&case.plan).expect("numbers and names become JSON");
-        for field in json["plan"].as_object().into_iter().flat_map(|plan| plan.keys()) {
-            if known.get(field).is_none() {
-                eprintln!("warning: {}: a plan has no field {field:?}, so it is ignored", path.display());
+        let script = parse_script(json.clone(), level)?;
+        if let Some((_, plan)) = script.parts() {
+            let known = serde_json::to_value(plan).expect("numbers and names become JSON");
+            for field in json["plan"].as_object().into_iter().flat_map(|plan| plan.keys()) {
+                if known.get(field).is_none() {
+                    eprintln!("warning: {}: a plan has no field {field:?}, so it is ignored", path.display());
+                }
             }
+            check(plan)?;
         }
-        check(&case.plan)?;
-        Ok(case)
+        script.check()?;
+        Ok(script)
     };
     parse().map_err(|why: String| format!("read {}: {why}", path.display()))
+}
+
+/// Parses each level by itself, because the errors of a tagged enum would not name the field.
+fn parse_script(mut json: Value, wanted: Option<Level>) -> Result<Script, String> {
+    fn parse<T: serde::de::DeserializeOwned>(json: &Value) -> Result<T, String> {
+        serde_path_to_error::deserialize(json).map_err(|error| error.to_string())
+    }
+    let named = json.as_object_mut().and_then(|fields| fields.remove("level"));
+    let named = named.map(|name| parse::<Level>(&name).map_err(|why| format!("level: {why}"))).transpose()?;
+    if let (Some(named), Some(wanted)) = (named, wanted)
+        && named != wanted
+    {
+        return Err(format!("its level is {}, and not {}", named.name(), wanted.name()));
+    }
+    Ok(match named.or(wanted).unwrap_or_default() {
+        Level::Core => Script::Core(parse(&json)?),
+        Level::Control => Script::Control(parse(&json)?),
+        _ if json.get("draws").is_some() => Script::Nodes(parse(&json)?),
+        _ => Script::Nodes(parse::<Case>(&json)?.into()),
+    })
 }
 
 fn check(plan: &Plan) -> Result<(), String> {

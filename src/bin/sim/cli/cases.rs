@@ -4,36 +4,45 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cairn_sim::bugs::known::{self, KnownFailure};
-use cairn_sim::plan::Plan;
 use cairn_sim::record::trace::Stop;
 use cairn_sim::record::{diagram, export};
-use cairn_sim::run::shrink::{Case, failure, shrink};
+use cairn_sim::run::job::{Done, Job};
+use cairn_sim::run::script::{Level, Script};
+use cairn_sim::run::shrink::{Case, shrink_script};
 use cairn_sim::run::{Mode, Recording, Report, Verdict};
 
-use super::{Files, case_file, check_writable, child, panics, usage, write, write_json};
+use super::{Files, Setting, case_file, check_writable, child, panics, usage, write, write_json};
 
 /// The seeds under which the case of a known failure is tried.
 const KNOWN_SEEDS: u64 = 100;
 
-fn find_case(seed: Option<u64>, case: Option<&Path>, mode: Mode) -> Result<Case, String> {
+fn find_case(seed: Option<u64>, case: Option<&Path>, setting: Setting) -> Result<Script, String> {
     match case {
-        Some(path) => case_file::read(path),
-        None => Ok(Case::of_seed(seed.unwrap_or_default(), mode)),
+        Some(path) => case_file::read(path, setting.level),
+        None => Ok(setting.script(seed.unwrap_or_default())),
     }
 }
 
 /// Runs a case and prints its report. Returns the exit status.
-pub fn run(seed: Option<u64>, path: Option<&Path>, files: &Files, mode: Mode) -> i32 {
+pub fn run(seed: Option<u64>, path: Option<&Path>, files: &Files, setting: Setting) -> i32 {
     let run = || {
-        let case = find_case(seed, path, mode)?;
-        files.save.as_deref().map_or(Ok(()), |path| write_json(path, &case))?;
-        let report = case.run(mode);
+        let script = find_case(seed, path, setting)?;
+        for (option, file) in [("--html", &files.html), ("--history", &files.history)] {
+            if file.is_some() && script.level() != Level::Nodes {
+                return Err(format!("{option} needs whole nodes, and this run's level is {}", script.level().name()));
+            }
+        }
+        files.save.as_deref().map_or(Ok(()), |path| write_json(path, &script))?;
+        let report = script.run(setting.mode);
         // The files come first, because the reader of the output may leave early.
         let written = write_files(&report, files);
-        print(&report);
+        print(&script, &report);
         if report.verdict != Verdict::Passed {
-            let which = path.map_or(format!("--seed {}", case.seed), |path| format!("--case {}", path.display()));
-            println!("make it smaller with: sim {} {which}", child::arguments(mode, "shrink").join(" "));
+            let shrink = match path {
+                Some(path) => setting.command("shrink", path),
+                None => setting.command_for_seed("shrink", seed.unwrap_or_default()),
+            };
+            println!("make it smaller with: {shrink}");
         }
         written.map(|()| report.verdict.code())
     };
@@ -54,8 +63,8 @@ fn write_files(report: &Report, files: &Files) -> Result<(), String> {
     Ok(())
 }
 
-fn print(report: &Report) {
-    print!("{}", report.plan);
+fn print(script: &Script, report: &Report) {
+    print!("{script}");
     let marks = report.marks.iter().filter(|(name, _)| !name.starts_with(known::MARK_PREFIX));
     println!("marks: {}", Vec::from_iter(marks.map(|(name, count)| format!("{name} ({count})"))).join("; "));
     if let Some(failed) = &report.failed {
@@ -64,7 +73,7 @@ fn print(report: &Report) {
     for failure in known::all().filter(|failure| shows(report, failure)) {
         println!("{}{}: {}", known::MARK_PREFIX, failure.name, failure.what);
     }
-    println!("{report}");
+    println!("{}", script.summary(report));
     if let (Verdict::Crash(_), Some(location)) = (&report.verdict, panics::last_location()) {
         println!("the last panic was at {location}");
     }
@@ -81,11 +90,13 @@ fn shows(report: &Report, failure: &KnownFailure) -> bool {
 pub fn known_failures(folder: &Path, mode: Mode) -> Result<i32, String> {
     let mut status = 0;
     for failure in known::all() {
-        let stored = find_case(None, Some(&folder.join(&failure.name).with_extension("json")), mode)?;
+        let stored = case_file::read(&folder.join(&failure.name).with_extension("json"), Some(Level::Nodes))?;
+        let (first, plan) = stored.parts().expect("whole nodes have a plan");
         // A change of the product makes a seed another run, so the plan is tried under other seeds, too.
-        let mut seeds = [stored.seed].into_iter().chain(0..KNOWN_SEEDS);
-        match seeds.find(|seed| shows(&Case { seed: *seed, ..stored.clone() }.run(mode), failure)) {
-            Some(seed) => println!("{}: seed {seed} shows it", failure.name),
+        let others = (0..KNOWN_SEEDS).map(|seed| (seed, Script::Nodes(Case { seed, plan: plan.clone() }.into())));
+        match [(first, stored.clone())].into_iter().chain(others).find(|(_, script)| shows(&script.run(mode), failure))
+        {
+            Some((seed, _)) => println!("{}: seed {seed} shows it", failure.name),
             None => {
                 println!(
                     "{}: none of {KNOWN_SEEDS} seeds shows it; if it is fixed, remove it from the list",
@@ -119,10 +130,11 @@ pub fn stop(until: Option<String>, text: Option<String>) -> Result<Stop, String>
 }
 
 /// Runs a case up to its stop condition and prints the state at that point. Returns the exit status.
-pub fn replay(seed: Option<u64>, case: Option<&Path>, mode: Mode) -> i32 {
-    match find_case(seed, case, mode) {
-        Ok(case) => {
-            let report = case.run(mode);
+pub fn replay(seed: Option<u64>, case: Option<&Path>, setting: Setting) -> i32 {
+    match find_case(seed, case, setting) {
+        Ok(Script::Control(_)) => usage("the control plane has no breakpoints: use run --print"),
+        Ok(script) => {
+            let report = script.run(setting.mode);
             match &report.stopped {
                 Some(stopped) => {
                     println!("{stopped}\nstopped after {:.6} s: {}", report.elapsed.as_secs_f64(), report.verdict)
@@ -138,45 +150,34 @@ pub fn replay(seed: Option<u64>, case: Option<&Path>, mode: Mode) -> i32 {
     }
 }
 
-fn size(case: &Case) -> String {
-    let Plan { nodes, clients, operations, submitters, tasks, .. } = case.plan;
-    let operations = clients as u64 * operations + submitters as u64 * tasks;
-    format!("{} faults, {operations} operations, {nodes} nodes", case.plan.faults.len())
-}
-
 /// Shrinks a case to the smallest one found that fails in the same way, and returns it with its result. `found` gets each
 /// smaller case. Returns `None` if the case passes, and meets no known failure.
 ///
 /// # Errors
 /// No process could be started for a run.
 pub fn smallest(
-    case: Case,
+    script: Script,
     go_on: &dyn Fn(usize) -> bool,
-    found: &dyn Fn(&Case),
+    found: &dyn Fn(&Script),
     mode: Mode,
-) -> Result<Option<(Case, child::Done)>, String> {
+) -> Result<Option<(Script, Done)>, String> {
     let pool = child::Pool::new(mode);
-    let run = |case: &Case| pool.run(child::Job::of(case));
-    let way = |done: child::Done| match &done.symptom {
-        Some(symptom) => Some(failure(symptom, &done.verdict)),
-        None => done.marks.into_keys().find(|mark| mark.starts_with(known::MARK_PREFIX)),
-    };
-    let Some(failed) = way(run(&case)?) else { return Ok(None) };
-    eprintln!("seed {}: {}", case.seed, size(&case));
+    let run = |pool: &child::Pool, script: &Script| pool.run(&Job::of(script.clone()));
+    let Some(failed) = run(&pool, &script)?.signature() else { return Ok(None) };
+    eprintln!("at first: {}", script.size());
     // A case detects a planted bug only if it passes with the bug disabled.
     let correct = mode.mutant.map(|_| child::Pool::new(Mode { mutant: None, ..mode }));
-    let passes =
-        |pool: &child::Pool, case: &Case| pool.run(child::Job::of(case)).is_ok_and(|done| done.symptom.is_none());
-    let shows = |case: &Case| {
-        run(case).is_ok_and(|done| way(done).as_ref() == Some(&failed)) && correct.iter().all(|pool| passes(pool, case))
+    let shows = |script: &Script| {
+        run(&pool, script).is_ok_and(|done| done.signature().as_ref() == Some(&failed))
+            && correct.iter().all(|correct| run(correct, script).is_ok_and(|done| done.symptom.is_none()))
     };
-    let mut progress = |case: &Case, tried: usize| {
-        found(case);
-        eprintln!("{tried:>5} tried: {}", size(case));
+    let progress = |script: &Script, tried: usize| {
+        found(script);
+        eprintln!("{tried:>5} tried: {}", script.size());
     };
-    let small = shrink(case, &shows, go_on, &mut progress);
-    let done = run(&small)?;
-    println!("{}{}\nleft: {}", small.plan, done.text, size(&small));
+    let small = shrink_script(script, &shows, go_on, &progress);
+    let done = run(&pool, &small)?;
+    println!("{small}{}\nleft: {}", done.text, small.size());
     Ok(Some((small, done)))
 }
 
@@ -188,21 +189,27 @@ pub fn smallest(
 pub fn shrink_to_file(
     seed: Option<u64>,
     case: Option<&Path>,
-    runs: usize,
+    runs: Option<usize>,
     out: Option<PathBuf>,
-    mode: Mode,
+    setting: Setting,
 ) -> Result<i32, String> {
-    let case = find_case(seed, case, mode)?;
-    let seed = case.seed;
-    let out = out.unwrap_or_else(|| format!("case-{seed}.json").into());
+    let script = find_case(seed, case, setting)?;
+    let seed = seed.or(script.parts().map(|(seed, _)| seed));
+    let default_out = match (seed, case.and_then(Path::file_stem)) {
+        (Some(seed), _) => format!("case-{seed}.json"),
+        (None, stem) => format!("{}-small.json", stem.unwrap_or_default().display()),
+    };
+    let out = out.unwrap_or(default_out.into());
     check_writable(&out)?;
+    // Runs of the control plane are a hundred times cheaper.
+    let runs = runs.unwrap_or(if script.level() == Level::Control { 5_000 } else { 400 });
     // If this fails, so does the last write.
-    let save = |case: &Case| drop(write_json(&out, case));
-    let Some((small, done)) = smallest(case, &|tried| tried < runs, &save, mode)? else {
-        println!("seed {seed} passes");
+    let save = |script: &Script| drop(write_json(&out, script));
+    let Some((small, done)) = smallest(script, &|tried| tried < runs, &save, setting.mode)? else {
+        println!("{} passes", seed.map_or("the case".into(), |seed| format!("seed {seed}")));
         return Ok(0);
     };
     write_json(&out, &small)?;
-    println!("reproduce with: sim {} --case {}", child::arguments(mode, "run").join(" "), out.display());
+    println!("reproduce with: {}", setting.command("run", &out));
     Ok(done.code)
 }

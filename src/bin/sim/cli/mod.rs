@@ -11,9 +11,11 @@ mod copy;
 mod panics;
 mod report;
 mod score;
+mod search;
 mod sweep;
 
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use cairn_sim::bugs::mutant::{self, Effort};
@@ -21,11 +23,11 @@ use cairn_sim::oracle::determinism;
 use cairn_sim::plan::aim;
 use cairn_sim::record::mark::GENERATED;
 use cairn_sim::run::Mode;
-use cairn_sim::run::shrink::Case;
-use clap::builder::{PossibleValuesParser, RangedU64ValueParser};
+use cairn_sim::run::script::{Level, Script};
+use clap::builder::{PossibleValuesParser, RangedU64ValueParser, TypedValueParser as _};
 use clap::{Parser, Subcommand};
 
-/// How long a sweep spends shrinking its first failure.
+/// How long a sweep or a search spends shrinking its first failure.
 const SHRINKING: Duration = Duration::from_secs(60);
 /// The seeds that a scenario tries if its stored seed misses the bug.
 const SCENARIO_SEEDS: u64 = 1_000;
@@ -37,7 +39,7 @@ const JOBS_MAX: u64 = 4_096;
 #[command(
     name = "sim",
     version,
-    after_help = "With CAIRN_LOG=debug the nodes' own log goes to standard error.\n\nExamples:\n  sim run --seed 7\n  sim run --seed 7 --html seed-7.html\n  sim replay --seed 7 --until 12.5\n  sim replay --seed 7 --break 'fault Cut'\n  sim sweep --from 1000 --count 200\n  sim sweep --count 50 --aim a-log-that-rots\n  sim shrink --seed 2075\n  sim run --case case-2075.json\n  sim meta --from 0 --count 10"
+    after_help = "With CAIRN_LOG=debug the nodes' own log goes to standard error.\n\nExamples:\n  sim search --for 10m\n  sim run --seed 7\n  sim run --seed 7 --html seed-7.html\n  sim replay --seed 7 --until 12.5\n  sim replay --seed 7 --break 'fault Cut'\n  sim sweep --from 1000 --count 200\n  sim sweep --count 50 --aim a-log-that-rots\n  sim shrink --seed 2075\n  sim run --case case-2075.json\n  sim meta --from 0 --count 10"
 )]
 struct Cli {
     /// Switch on a planted bug of sim/bugs/mutants.toml; this first builds a copy of the sources
@@ -46,11 +48,60 @@ struct Cli {
     /// Make all seeds aim at one rare situation; see sim/plan/aim/
     #[arg(long, global = true, hide_possible_values = true, value_parser = PossibleValuesParser::new(aim::names()))]
     aim: Option<String>,
-    /// Run only the consensus core, with everything else modelled, which is many times faster; see sim/model
-    #[arg(long, global = true)]
+    /// How much of the product runs: the consensus core, the control plane without Raft, or whole nodes [default: nodes; a search has all]
+    #[arg(long, global = true, value_parser = PossibleValuesParser::new(Level::ALL.map(Level::name)).map(level_of))]
+    level: Option<Level>,
+    /// The same as --level core
+    #[arg(long, global = true, conflicts_with = "level")]
     model: bool,
     #[command(subcommand)]
     command: Command,
+}
+
+fn level_of(name: String) -> Level {
+    Level::ALL.into_iter().find(|level| level.name() == name).expect("clap has checked the name")
+}
+
+/// The global options.
+#[derive(Clone, Copy)]
+pub struct Setting {
+    mode: Mode,
+    /// The level, if one was named.
+    level: Option<Level>,
+}
+
+impl Setting {
+    fn script(self, seed: u64) -> Script {
+        Script::of_seed(seed, self.level.unwrap_or_default(), self.mode)
+    }
+
+    /// The levels of a search. Only whole nodes have aims.
+    fn levels(self) -> Vec<Level> {
+        match self.level {
+            Some(level) => vec![level],
+            None if self.mode.aim.is_some() => vec![Level::Nodes],
+            None => Level::ALL.into(),
+        }
+    }
+
+    /// The command line that does `verb` to a case file.
+    fn command(self, verb: &str, case: &Path) -> String {
+        let mutant = self.mode.mutant.map(|name| format!("--mutant={name} ")).unwrap_or_default();
+        let level = if self.mode.model { "--model " } else { "" };
+        format!("sim {mutant}{level}{verb} --case {}", case.display())
+    }
+
+    /// The command line that does `verb` to a seed.
+    fn command_for_seed(self, verb: &str, seed: u64) -> String {
+        let mutant = self.mode.mutant.map(|name| format!("--mutant={name} ")).unwrap_or_default();
+        let aim = self.mode.aim.map(|name| format!("--aim={name} ")).unwrap_or_default();
+        let level = match self.level {
+            Some(Level::Core) => "--model ",
+            Some(Level::Control) => "--level=control ",
+            _ => "",
+        };
+        format!("sim {mutant}{aim}{level}{verb} --seed {seed}")
+    }
 }
 
 /// The output files of a run.
@@ -69,6 +120,8 @@ struct Files {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Look for a failure for some time: keep the plans that reach something rare, and vary them
+    Search(search::Options),
     /// Run one seed and print its report
     Run {
         /// The seed to run
@@ -128,9 +181,9 @@ enum Command {
         /// Shrink a case file instead of a seed
         #[arg(long)]
         case: Option<PathBuf>,
-        /// Maximum number of candidate plans to try
-        #[arg(long, default_value_t = 400)]
-        runs: usize,
+        /// Maximum number of candidate plans to try [default: 400; 5000 for the control plane]
+        #[arg(long)]
+        runs: Option<usize>,
         /// Keep the smallest case so far in this file [default: case-SEED.json]
         #[arg(long)]
         out: Option<PathBuf>,
@@ -157,7 +210,7 @@ enum Command {
         #[arg(long, default_value_t = cores(), value_parser = RangedU64ValueParser::<usize>::new().range(1..=JOBS_MAX))]
         jobs: usize,
     },
-    /// Draw mutants from the product's sources at random, and count how many the seeds notice
+    /// Draw mutants from the product's sources at random, and count how many a search notices
     Score(score::Options),
     /// Check that the sources compile with all bugs planted, without building them
     CheckMutants,
@@ -214,7 +267,8 @@ pub fn run() -> i32 {
         cairn::os::start_logging(); // the logs of all nodes, interleaved
     }
     panics::install_hook();
-    let Cli { mutant, aim, model, command } = Cli::parse();
+    let Cli { mutant, aim, level, model, command } = Cli::parse();
+    let level = if model { Some(Level::Core) } else { level };
     if let Err(why) = check_seeds(&command).and_then(|()| check_outputs(&command)) {
         return usage(&why);
     }
@@ -228,8 +282,9 @@ pub fn run() -> i32 {
     {
         copy::run(std::env::args_os().skip(1)).unwrap_or_else(|why| usage(&why))
     } else {
-        match mode(mutant, aim).and_then(|mode| only_whole(&command, Mode { model, ..mode })) {
-            Ok(mode) => perform(command, mode),
+        let setting = |mode| Setting { mode: Mode { model: level == Some(Level::Core), ..mode }, level };
+        match mode(mutant, aim).and_then(|mode| only_whole(&command, setting(mode))) {
+            Ok(setting) => perform(command, setting),
             Err(why) => usage(&why),
         }
     }
@@ -280,6 +335,7 @@ fn check_outputs(command: &Command) -> Result<(), String> {
         }
         Command::Sweep { json, .. } | Command::Report { json, .. } => vec![json],
         Command::Score(options) => vec![&options.json],
+        Command::Search(options) => vec![&options.json],
         _ => Vec::new(),
     };
     outputs.into_iter().flatten().try_for_each(|path| check_writable(path))
@@ -305,6 +361,35 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+}
+
+/// Returns the results in the order of their ends. After an error it begins no more work.
+fn in_parallel<T, R: Send>(
+    jobs: u64,
+    items: impl Iterator<Item = T> + Send,
+    work: impl Fn(T) -> Result<R, String> + Sync,
+) -> Result<Vec<R>, String> {
+    let (items, results) = (Mutex::new(items), Mutex::new(Ok(Vec::new())));
+    let next = || if lock(&results).is_err() { None } else { lock(&items).next() };
+    std::thread::scope(|scope| {
+        for _ in 0..jobs {
+            scope.spawn(|| {
+                while let Some(item) = next() {
+                    let result = work(item);
+                    match (&mut *lock(&results), result) {
+                        (Ok(all), Ok(one)) => all.push(one),
+                        (all @ Ok(_), Err(why)) => *all = Err(why),
+                        (Err(_), _) => {}
+                    }
+                }
+            });
+        }
+    });
+    results.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner())
+}
+
 fn usage(why: &str) -> i32 {
     eprintln!("error: {why}");
     2
@@ -322,42 +407,54 @@ fn mode(mutant: Option<String>, aim: Option<String>) -> Result<Mode, String> {
     }
 }
 
-/// Rejects `--model` with commands and options that need whole nodes.
-fn only_whole(command: &Command, mode: Mode) -> Result<Mode, String> {
+/// Rejects the commands and options that a level does not have.
+fn only_whole(command: &Command, setting: Setting) -> Result<Setting, String> {
+    let is_control = setting.level == Some(Level::Control);
     let what = match command {
+        _ if is_control && setting.mode.aim.is_some() => "--aim",
         Command::Run { files: Files { html: Some(_), .. }, .. } => "--html",
         Command::Run { files: Files { history: Some(_), .. }, .. } => "--history",
         Command::Real(_) => "real",
         Command::Scenarios { .. } => "scenarios",
         Command::Known { .. } => "known",
-        _ => return Ok(mode),
+        Command::Mutants { ablation: true, .. } if is_control => "--ablation",
+        _ => return Ok(setting),
     };
-    if mode.model { Err(format!("{what} is of whole nodes: leave out --model")) } else { Ok(mode) }
+    match setting.level {
+        Some(Level::Core) => Err(format!("{what} is of whole nodes: leave out --model or --level")),
+        Some(Level::Control) => Err(format!("{what} is of whole nodes: leave out --level")),
+        _ => Ok(setting),
+    }
 }
 
-fn perform(command: Command, mode: Mode) -> i32 {
+fn perform(command: Command, setting: Setting) -> i32 {
+    let mode = setting.mode;
     match command {
+        Command::Search(options) => search::run(&options, setting).unwrap_or_else(|why| usage(&why)),
         Command::Run { seed, case, print, files } => {
-            let record = files.html.is_some();
-            cases::run(seed, case.as_deref(), &files, Mode { print, record, ..mode })
+            let mode = Mode { print, record: files.html.is_some(), ..mode };
+            cases::run(seed, case.as_deref(), &files, Setting { mode, ..setting })
         }
         Command::Replay { seed, case, until, text, dump } => match cases::stop(until, text) {
-            Ok(stop) => cases::replay(seed, case.as_deref(), Mode { print: dump, stop: Some(stop), ..mode }),
+            Ok(stop) => {
+                let mode = Mode { print: dump, stop: Some(stop), ..mode };
+                cases::replay(seed, case.as_deref(), Setting { mode, ..setting })
+            }
             Err(why) => usage(&why),
         },
         Command::Shrink { seed, case, runs, out } => {
-            cases::shrink_to_file(seed, case.as_deref(), runs, out, mode).unwrap_or_else(|why| usage(&why))
+            cases::shrink_to_file(seed, case.as_deref(), runs, out, setting).unwrap_or_else(|why| usage(&why))
         }
         Command::Sweep { from, count, jobs, all_marks, json } => {
-            sweep(from, count, jobs, (all_marks, json), mode).unwrap_or_else(|why| usage(&why))
+            sweep(from, count, jobs, (all_marks, json), setting).unwrap_or_else(|why| usage(&why))
         }
         Command::Report { from, count, json } => {
-            let kinds = report::run(from, count, mode);
+            let kinds = report::run(from, count, setting);
             report::print(&kinds);
             json.map_or(0, |path| write_json(&path, &kinds).map_or_else(|why| usage(&why), |()| 0))
         }
         Command::Child => child::serve(mode).map_or_else(|why| usage(&why), |()| 0),
-        Command::Meta { from, count } => meta(from, count, mode),
+        Command::Meta { from, count } => meta(from, count, setting),
         Command::Real(options) => crate::real::run(options).unwrap_or_else(|why| usage(&why)),
         Command::Scenarios { folder, renew, from, jobs } => {
             let effort =
@@ -365,32 +462,38 @@ fn perform(command: Command, mode: Mode) -> i32 {
             bugs::scenarios(&folder, effort, renew > 0, mode).unwrap_or_else(|why| usage(&why))
         }
         Command::Known { folder } => cases::known_failures(&folder, mode).unwrap_or_else(|why| usage(&why)),
-        Command::Score(options) => score::run(&options, mode).unwrap_or_else(|why| usage(&why)),
+        Command::Score(options) => score::run(&options, setting).unwrap_or_else(|why| usage(&why)),
         Command::CheckMutants => copy::check().map_or_else(|why| usage(&why), |()| 0),
         Command::Mutants { names, from, seeds, kills, ablation, jobs } => {
-            bugs::mutants(&names, Effort { from, seeds, kills, ablation, jobs }, mode)
+            bugs::mutants(&names, Effort { from, seeds, kills, ablation, jobs }, setting)
         }
     }
 }
 
-fn sweep(from: u64, count: u64, jobs: usize, options: (bool, Option<PathBuf>), mode: Mode) -> Result<i32, String> {
+fn sweep(
+    from: u64,
+    count: u64,
+    jobs: usize,
+    options: (bool, Option<PathBuf>),
+    setting: Setting,
+) -> Result<i32, String> {
     let (all_marks, json) = options;
-    let outcome = sweep::run(from, count, jobs, mode)?;
+    let outcome = sweep::run(from, count, jobs, setting)?;
     json.map_or(Ok(()), |path| write_json(&path, &outcome))?;
     outcome.print(jobs, all_marks);
     if let Some(first) = outcome.failures.first() {
         println!("\nshrinking seed {} for {} s:", first.seed, SHRINKING.as_secs());
         let began = Instant::now();
-        let case = Case::of_seed(first.seed, mode);
-        if cases::smallest(case, &|_| began.elapsed() < SHRINKING, &|_| {}, mode)?.is_none() {
+        let script = setting.script(first.seed);
+        if cases::smallest(script, &|_| began.elapsed() < SHRINKING, &|_| {}, setting.mode)?.is_none() {
             println!("seed {} passes when it runs again; something may have killed its process", first.seed);
         }
     }
     Ok(outcome.code(all_marks))
 }
 
-fn meta(from: u64, count: u64, mode: Mode) -> i32 {
-    let differing = determinism::differing(from..from + count, mode);
+fn meta(from: u64, count: u64, setting: Setting) -> i32 {
+    let differing = determinism::differing_by(from..from + count, |seed| setting.script(seed).run(setting.mode).trace);
     for (seed, [first, second]) in &differing {
         println!("seed {seed}: {first:?} the first time, {second:?} the second");
     }

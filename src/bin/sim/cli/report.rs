@@ -1,14 +1,18 @@
 //! How fast the simulator is, and where its time goes.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
-use cairn_sim::host::world::Seed;
 use cairn_sim::plan::Plan;
 use cairn_sim::record::cost::{Costs, used};
-use cairn_sim::run::{Mode, Report, run_plan};
+use cairn_sim::run::script::{Level, Script};
+use cairn_sim::run::shrink::Case;
+use cairn_sim::run::{Mode, Report};
 use nix::sys::resource::UsageWho;
 use serde::Serialize;
+
+use super::Setting;
 
 /// Measurements of one workload, run on one thread.
 #[derive(Serialize)]
@@ -40,23 +44,23 @@ fn loaded(clients: usize, pause: Duration) -> Plan {
 
 /// Measures each workload, starting at seed `from`: `count` seeds with generated plans, and a fraction of that for the
 /// fixed workloads.
-pub fn run(from: u64, count: u64, mode: Mode) -> Vec<Kind> {
+pub fn run(from: u64, count: u64, setting: Setting) -> Vec<Kind> {
     let few = count.div_ceil(20);
+    let measure = |name, count, script: &dyn Fn(u64) -> Script| measure(name, from..from + count, setting.mode, script);
+    let case = |seed, clients, pause_ms| Case { seed, plan: loaded(clients, Duration::from_millis(pause_ms)) };
+    let fixed = |case: Case| if setting.mode.model { Script::Core(case) } else { Script::Nodes(case.into()) };
     vec![
-        measure("as drawn", from, count, mode, &|seed| mode.plan(seed)),
-        measure("five members and four clients", from, few, mode, &|_| loaded(4, Duration::from_millis(1_200))),
-        measure("the same, the core alone", from, 4 * few, Mode { model: true, ..mode }, &|_| {
-            loaded(4, Duration::from_millis(1_200))
-        }),
-        measure("five members and eight busy clients", from, few, mode, &|_| loaded(8, Duration::from_millis(300))),
+        measure("as drawn", count, &|seed| setting.script(seed)),
+        measure("five members and four clients", few, &|seed| fixed(case(seed, 4, 1_200))),
+        measure("the same, the core alone", 4 * few, &|seed| Script::Core(case(seed, 4, 1_200))),
+        measure("five members and eight busy clients", few, &|seed| fixed(case(seed, 8, 300))),
+        measure("the control plane alone", 40 * few, &|seed| Script::of_seed(seed, Level::Control, setting.mode)),
     ]
 }
 
-fn measure(name: &'static str, from: u64, count: u64, mode: Mode, plan: &dyn Fn(Seed) -> Plan) -> Kind {
+fn measure(name: &'static str, seeds: Range<u64>, mode: Mode, script: &dyn Fn(u64) -> Script) -> Kind {
     let began = used(UsageWho::RUSAGE_SELF);
-    let reports: Vec<Report> = (from..from + count)
-        .map(|seed| run_plan(Seed(seed), plan(Seed(seed)), Mode { measure: true, ..mode }))
-        .collect();
+    let reports: Vec<Report> = seeds.map(|seed| script(seed).run(Mode { measure: true, ..mode })).collect();
     let taken = used(UsageWho::RUSAGE_SELF).saturating_sub(began).as_secs_f64();
     let mut costs = Costs::new();
     for (part, took) in reports.iter().flat_map(|report| &report.costs) {
@@ -67,7 +71,7 @@ fn measure(name: &'static str, from: u64, count: u64, mode: Mode, plan: &dyn Fn(
     let events: u64 = reports.iter().map(|report| report.trace.1).sum();
     Kind {
         name,
-        seeds: count,
+        seeds: reports.len() as u64,
         failed: reports.iter().filter(|report| report.verdict.code() != 0).count() as u64,
         virtual_seconds,
         processor_seconds: taken,

@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cairn_sim::bugs::known;
 use cairn_sim::record::mark::MARKS;
-use cairn_sim::run::Mode;
+use cairn_sim::run::job::{Done, Job};
+use cairn_sim::run::script::Level;
 use serde::Serialize;
 
-use super::child::{self, Done, Job, Pool};
+use super::child::Pool;
+use super::{Setting, in_parallel, lock};
 
 /// The exit status when all seeds passed, but `--all-marks` was given and a mark was never hit.
 pub const MARK_MISSED: i32 = 14;
@@ -51,11 +52,11 @@ pub struct Failure {
 }
 
 impl Outcome {
-    fn add(&mut self, done: Done) {
+    fn add(&mut self, seed: u64, done: Done) {
         self.seeds += 1;
         self.virtual_seconds += done.virtual_seconds;
         if done.seconds > self.slowest.1 {
-            self.slowest = (done.seed, done.seconds);
+            self.slowest = (seed, done.seconds);
         }
         for (name, count) in done.marks {
             *self.marks.entry(name).or_default() += count;
@@ -64,7 +65,7 @@ impl Outcome {
             None => self.passed += 1,
             Some(symptom) => {
                 self.code = self.code.max(done.code);
-                self.failures.push(Failure { seed: done.seed, symptom, verdict: done.verdict });
+                self.failures.push(Failure { seed, symptom, verdict: done.verdict });
             }
         }
     }
@@ -102,46 +103,29 @@ impl Outcome {
 ///
 /// # Errors
 /// A child process could not be started.
-pub fn run(from: u64, count: u64, jobs: usize, mode: Mode) -> Result<Outcome, String> {
-    let began = Instant::now();
-    let next = AtomicU64::new(from);
-    let (pool, trouble) = (Pool::new(mode), Mutex::new(None));
+pub fn run(from: u64, count: u64, jobs: usize, setting: Setting) -> Result<Outcome, String> {
+    let (began, pool) = (Instant::now(), Pool::new(setting.mode));
     let marks = MARKS.iter().map(|name| ((*name).to_owned(), 0)).collect();
     let outcome = Mutex::new(Outcome { from, marks, ..Outcome::default() });
     let progress = Progress { began, count, on_terminal: std::io::stderr().is_terminal(), shown: Mutex::new(began) };
-    std::thread::scope(|scope| {
-        for _ in 0..jobs {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= from + count {
-                        return;
-                    }
-                    let done = match pool.run(Job::of_seed(seed)) {
-                        Ok(done) => done,
-                        Err(why) => {
-                            *trouble.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = Some(why);
-                            return;
-                        }
-                    };
-                    let mut outcome = outcome.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-                    if done.symptom.is_some() {
-                        progress.clear();
-                        let [run, shrink] = ["run", "shrink"].map(|word| child::arguments(mode, word).join(" "));
-                        println!("{}\nreproduce with: sim {run} --seed {seed}", done.text);
-                        println!("make it smaller with: sim {shrink} --seed {seed}");
-                    }
-                    outcome.add(done);
-                    progress.show(&outcome);
-                }
-            });
+    let ran = in_parallel(jobs as u64, from..from + count, |seed| {
+        let done = pool.run(&Job::of(setting.script(seed)))?;
+        let mut outcome = lock(&outcome);
+        if done.symptom.is_some() {
+            progress.clear();
+            if setting.level == Some(Level::Control) {
+                print!("seed {seed}: ");
+            }
+            let [run, shrink] = ["run", "shrink"].map(|word| setting.command_for_seed(word, seed));
+            println!("{}\nreproduce with: {run}\nmake it smaller with: {shrink}", done.text);
         }
+        outcome.add(seed, done);
+        progress.show(&outcome);
+        Ok(())
     });
     progress.clear();
-    if let Some(why) = trouble.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner()) {
-        return Err(why);
-    }
-    let mut outcome = outcome.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner());
+    ran?;
+    let mut outcome = std::mem::take(&mut *lock(&outcome));
     outcome.real_seconds = began.elapsed().as_secs_f64();
     outcome.failures.sort_by_key(|failure| failure.seed);
     Ok(outcome)
@@ -157,7 +141,7 @@ struct Progress {
 
 impl Progress {
     fn show(&self, outcome: &Outcome) {
-        let mut shown = self.shown.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut shown = lock(&self.shown);
         let period = if self.on_terminal { Duration::from_millis(200) } else { Duration::from_secs(60) };
         if shown.elapsed() < period {
             return;

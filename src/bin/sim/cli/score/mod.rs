@@ -1,26 +1,33 @@
-//! `sim score`: how many bugs the seeds notice that no oracle or aim was written for.
+//! `sim score`: how many bugs a search notices that no oracle was written for.
 //!
 //! 1. Draw mutants from the product's sources, and build one simulator with all of them behind switches.
-//! 2. Run seeds with all switches off, until the CPU time is spent. Each run counts the mutants that would decide something.
-//! 3. For each mutant, repeat those seeds with its switch on. All other seeds would run as before.
+//! 2. Search with all switches off, until the CPU time is spent. Each run counts the mutants that would decide something.
+//!    The search does not see those counts.
+//! 3. For each mutant, repeat those runs with its switch on. All other runs would be as before.
 //!
-//! So a mutant counts as noticed only if a sweep of that CPU time would fail.
+//! So a mutant counts as noticed only if a run of that search fails with it.
 
 mod sample;
 mod sites;
 mod table;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_sim::run::Mode;
+use cairn_sim::run::job::{Done, Job};
+use cairn_sim::run::script::{Level, Script};
+use cairn_sim::search::{Search, Settings, Tally};
 use serde::Serialize;
 
 use self::sample::Mutant;
-use super::child::{Done, Job, Pool};
-use super::{cores, write_json};
+use super::child::Pool;
+use super::{JOBS_MAX, Setting, cores, in_parallel, lock, search, write_json};
 
+/// At the cheaper levels, a mutant gets so many tries for each one with whole nodes.
+const CHEAP_TRIES: usize = 40;
 /// A run with a mutant is taken to hang once it has used this many times the CPU time of the run without, and `HANG_MIN`.
 const HANG_FACTOR: f64 = 20.0;
 const HANG_MIN: Duration = Duration::from_secs(60);
@@ -37,29 +44,32 @@ pub struct Options {
     /// Draw only from the files whose paths begin like this, such as crates/worker/src/repository; repeatable
     #[arg(long = "in", value_name = "PATH")]
     within: Vec<String>,
-    /// The first seed [default: the sample's number]
+    /// The seed of the first fresh plan [default: the sample's number]
     #[arg(long)]
     from: Option<u64>,
-    /// CPU time of the sweep that is scored
+    /// CPU time of the search that is scored
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u32).range(1..))]
     cpu_seconds: u32,
-    /// Give a mutant up after this many of the seeds in which it decides; fewer can only lower the score
-    #[arg(long, value_name = "SEEDS", default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Score a search that learns nothing, and runs only fresh plans
+    #[arg(long)]
+    plain: bool,
+    /// Give a mutant up after so many runs of whole nodes in which it decides, and 40 times as many at each other level
+    #[arg(long, value_name = "RUNS", default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..))]
     tries: u32,
     /// Number of parallel runs
-    #[arg(long, default_value_t = cores() as u32, value_parser = clap::value_parser!(u32).range(1..))]
-    jobs: u32,
+    #[arg(long, default_value_t = cores() as u64, value_parser = clap::value_parser!(u64).range(1..=JOBS_MAX))]
+    jobs: u64,
     /// Write a JSON report to this file
     #[arg(long)]
     pub(super) json: Option<PathBuf>,
 }
 
-/// What the seeds have made of one mutant.
+/// What the search has made of one mutant.
 #[derive(Serialize)]
 struct Fate {
     #[serde(flatten)]
     mutant: Mutant,
-    /// The seeds in which it would decide otherwise than the source.
+    /// The runs in which it would decide otherwise than the source.
     decides_in: usize,
     /// Those of them that were repeated with it, and those of these whose trace was another.
     tried: usize,
@@ -69,7 +79,7 @@ struct Fate {
 
 #[derive(Serialize)]
 struct Notice {
-    seed: u64,
+    level: Level,
     /// The name of the oracle, or `crash` or `liveness`.
     by: String,
 }
@@ -81,20 +91,34 @@ struct Score {
     /// The places at which a mutant could have been drawn.
     sites: usize,
     from: u64,
-    seeds: usize,
-    cpu_seconds: f64,
-    /// The seeds that fail without a mutant. They notice none.
-    failing: Vec<u64>,
+    methods: Vec<Tally>,
+    /// The cases that fail without a mutant. They notice none.
+    failing: Vec<PathBuf>,
     /// The simulator that has the mutants.
     simulator: PathBuf,
     mutants: Vec<Fate>,
+}
+
+/// A run that has passed without a mutant.
+struct Passed {
+    script: Script,
+    trace: (u64, u64),
+    seconds: f64,
+}
+
+/// The runs in which one mutant would decide.
+#[derive(Default)]
+struct Deciding {
+    count: usize,
+    /// For each level, those with the most decisions for their time, the best first.
+    best: BTreeMap<Level, Vec<(f64, Arc<Passed>)>>,
 }
 
 /// Measures the score, and prints it. Returns the exit status.
 ///
 /// # Errors
 /// The sources could not be read, or their copy could not be built or run.
-pub fn run(options: &Options, mode: Mode) -> Result<i32, String> {
+pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
     let sample = options.sample.unwrap_or_else(|| cairn_sys::wall_ms() % 1_000_000_000);
     let sites = sample::all_sites(&options.within)?;
     if sites.is_empty() {
@@ -106,90 +130,70 @@ pub fn run(options: &Options, mode: Mode) -> Result<i32, String> {
     let simulator = sample::build(&mut mutants)?;
 
     let from = options.from.unwrap_or(sample);
-    let (failing, passing): (Vec<_>, Vec<_>) =
-        sweep(&Pool::of(&simulator, mode), from, options)?.into_iter().partition(|done| done.symptom.is_some());
-    let mut score = Score {
-        sample,
-        sites: site_count,
-        from,
-        seeds: failing.len() + passing.len(),
-        cpu_seconds: failing.iter().chain(&passing).map(|done| done.seconds).sum(),
-        failing: failing.iter().map(|done| done.seed).collect(),
-        simulator: simulator.clone(),
-        mutants: Vec::new(),
+    let settings = Settings { from, levels: setting.levels(), learns: !options.plain, aim: setting.mode.aim };
+    let search = Mutex::new(Search::new(settings));
+    let (deciding, failing) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
+    let goes_on = |search: &Search| {
+        search.tallies().iter().map(|tally| tally.cpu_seconds).sum::<f64>() < f64::from(options.cpu_seconds)
     };
-    eprintln!("{} seeds have run without a mutant; now each mutant gets those in which it decides", score.seeds);
-    score.mutants = in_parallel(options.jobs, mutants.into_iter(), |mutant| {
-        let fate = try_mutant(mutant, &passing, options.tries as usize, &simulator, mode)?;
+    eprintln!("searching without a mutant for {} CPU seconds", options.cpu_seconds);
+    search::drive(&search, &Pool::of(&simulator, setting.mode), options.jobs, &goes_on, &|attempt, done| {
+        if done.symptom.is_none() {
+            note_decisions(&mut lock(&deciding), attempt.job.script, &done, options.tries as usize);
+            return Ok(());
+        }
+        let failing = &mut *lock(&failing);
+        let path = simulator.with_file_name(format!("case-{sample}-{}.json", failing.len() + 1));
+        write_json(&path, &attempt.job.script)?;
+        failing.push((path, done.code));
+        Ok(())
+    })?;
+
+    eprintln!("now each mutant gets the runs in which it decides");
+    let mut fates = in_parallel(options.jobs, mutants.into_iter(), |mutant| {
+        let runs = lock(&deciding).remove(&mutant.name).unwrap_or_default();
+        let fate = try_mutant(mutant, &runs, &simulator)?;
         eprintln!("{}", table::progress(&fate));
         Ok(fate)
     })?;
-    score
-        .mutants
-        .sort_by(|a, b| (&a.mutant.site.file, a.mutant.site.line).cmp(&(&b.mutant.site.file, b.mutant.site.line)));
+    fates.sort_by(|a, b| (&a.mutant.site.file, a.mutant.site.line).cmp(&(&b.mutant.site.file, b.mutant.site.line)));
 
+    let (failing, codes): (Vec<_>, Vec<_>) = std::mem::take(&mut *lock(&failing)).into_iter().unzip();
+    let methods = lock(&search).tallies();
+    let score = Score { sample, sites: site_count, from, methods, failing, simulator, mutants: fates };
     table::print(&score);
     if let Some(path) = &options.json {
         write_json(path, &score)?;
     }
-    Ok(failing.iter().map(|done| done.code).max().unwrap_or(0))
+    Ok(codes.into_iter().max().unwrap_or(0))
 }
 
-/// Runs seeds until they have used the CPU time.
-fn sweep(pool: &Pool, from: u64, options: &Options) -> Result<Vec<Done>, String> {
-    let used = Mutex::new(0.0);
-    let seeds = (from..).take_while(|_| *lock(&used) < f64::from(options.cpu_seconds));
-    in_parallel(options.jobs, seeds, |seed| {
-        let done = pool.run(Job::of_seed(seed))?;
-        // A run that has died reports no time.
-        *lock(&used) += if done.seconds > 0.0 { done.seconds } else { HANG_MIN.as_secs_f64() };
-        Ok(done)
-    })
+fn note_decisions(deciding: &mut BTreeMap<String, Deciding>, script: Script, done: &Done, tries: usize) {
+    let level = script.level();
+    let passed = Arc::new(Passed { script, trace: done.trace, seconds: done.seconds });
+    for (name, decisions) in done.marks.iter().filter(|(name, _)| name.starts_with(cairn_sim::record::mark::GENERATED))
+    {
+        let runs = deciding.entry(name.clone()).or_default();
+        runs.count += 1;
+        let (best, rate) = (runs.best.entry(level).or_default(), *decisions as f64 / done.seconds);
+        best.insert(best.partition_point(|(other, _)| *other >= rate), (rate, passed.clone()));
+        best.truncate(if level == Level::Nodes { tries } else { tries * CHEAP_TRIES });
+    }
 }
 
-fn try_mutant(mutant: Mutant, runs: &[Done], tries: usize, simulator: &Path, mode: Mode) -> Result<Fate, String> {
-    let decisions = |done: &Done| done.marks.get(&mutant.name).copied().unwrap_or(0);
-    let mut deciding = Vec::from_iter(runs.iter().filter(|done| decisions(done) > 0));
-    // The seeds with the most decisions for their time come first.
-    let rate = |done: &Done| decisions(done) as f64 / done.seconds;
-    deciding.sort_by(|a, b| rate(b).total_cmp(&rate(a)));
-
-    let pool = Pool::of(simulator, Mode { mutant: Some(mutant.name.clone().leak()), ..mode });
-    let mut fate = Fate { decides_in: deciding.len(), tried: 0, changed: 0, noticed: None, mutant };
-    for without in deciding.into_iter().take(tries) {
+/// Tries the cheaper levels first.
+fn try_mutant(mutant: Mutant, runs: &Deciding, simulator: &Path) -> Result<Fate, String> {
+    let pool = Pool::of(simulator, Mode { mutant: Some(mutant.name.clone().leak()), ..Mode::default() });
+    let mut fate = Fate { decides_in: runs.count, tried: 0, changed: 0, noticed: None, mutant };
+    for (_, without) in runs.best.values().flatten() {
         let cpu_max = Duration::from_secs_f64(without.seconds * HANG_FACTOR).max(HANG_MIN);
-        let with = pool.run(Job { cpu_max, ..Job::of_seed(without.seed) })?;
+        let with = pool.run(&Job { cpu_max, ..Job::of(without.script.clone()) })?;
         fate.tried += 1;
         fate.changed += usize::from(with.trace != without.trace);
         if let Some(by) = with.symptom {
-            fate.noticed = Some(Notice { seed: with.seed, by });
+            fate.noticed = Some(Notice { level: without.script.level(), by });
             break;
         }
     }
     Ok(fate)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-}
-
-/// Returns the results in the order of their ends.
-fn in_parallel<T, R: Send>(
-    jobs: u32,
-    items: impl Iterator<Item = T> + Send,
-    work: impl Fn(T) -> Result<R, String> + Sync,
-) -> Result<Vec<R>, String> {
-    let (items, results) = (Mutex::new(items), Mutex::new(Vec::<Result<R, String>>::new()));
-    let next = || if lock(&results).iter().any(Result::is_err) { None } else { lock(&items).next() };
-    std::thread::scope(|scope| {
-        for _ in 0..jobs {
-            scope.spawn(|| {
-                while let Some(item) = next() {
-                    let result = work(item);
-                    lock(&results).push(result);
-                }
-            });
-        }
-    });
-    std::mem::take(&mut *lock(&results)).into_iter().collect()
 }

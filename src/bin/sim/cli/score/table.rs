@@ -8,10 +8,10 @@ const CODE_CHARS_MAX: usize = 100;
 
 fn outcome(fate: &Fate) -> String {
     match &fate.noticed {
-        Some(notice) => format!("noticed by seed {} ({})", notice.seed, notice.by),
+        Some(notice) => format!("noticed at the level {} ({})", notice.level.name(), notice.by),
         None if fate.decides_in == 0 => "never decides".into(),
         None => {
-            format!("decides in {} seeds, and changes {} of the {} tried", fate.decides_in, fate.changed, fate.tried)
+            format!("decides in {} runs, and changes {} of the {} tried", fate.decides_in, fate.changed, fate.tried)
         }
     }
 }
@@ -46,12 +46,16 @@ pub(super) fn print(score: &Score) {
     }
     print_row("all", &Vec::from_iter(&score.mutants));
 
-    let Score { sample, sites, seeds, from, cpu_seconds, .. } = score;
-    println!("\nsample {sample}, of {sites} sites; {seeds} seeds from {from}, in {cpu_seconds:.0} CPU seconds");
+    let Score { sample, sites, from, methods, .. } = score;
+    let runs: u64 = methods.iter().map(|tally| tally.runs).sum();
+    let cpu_seconds: f64 = methods.iter().map(|tally| tally.cpu_seconds).sum();
+    println!(
+        "\nsample {sample}, of {sites} sites; a search from {from}, of {runs} runs in {cpu_seconds:.0} CPU seconds"
+    );
     if let Some(survivor) = survivors.first() {
-        println!("to run one: {} --mutant {} run --seed SEED", score.simulator.display(), survivor.mutant.name);
+        println!("to search with one: {} --mutant {} search --for 1m", score.simulator.display(), survivor.mutant.name);
     }
-    for seed in &score.failing {
-        println!("seed {seed} fails without a mutant");
+    for case in &score.failing {
+        println!("{} fails without a mutant", case.display());
     }
 }

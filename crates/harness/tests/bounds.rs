@@ -1,0 +1,117 @@
+//! Rules of format 8 that no invariant between tables shows.
+
+use cairn_harness::Cluster;
+use cairn_model::limits::REFUSAL_BYTES_MAX;
+use cairn_model::proto::authpb::Permission;
+use cairn_model::proto::etcdserverpb::{AuthRoleAddRequest, AuthRoleGrantPermissionRequest};
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::*;
+use cairn_state::format::NEWEST;
+
+#[test]
+fn a_refusal_quotes_a_bounded_part_of_its_command() {
+    let bytes = |format| {
+        Cluster::new(format)
+            .execute(Kind::StopJob(StopJob { name: "é".repeat(100_000), ..Default::default() }))
+            .encoded_len()
+    };
+    assert!(bytes(7) > 200_000);
+    assert!(bytes(NEWEST) < REFUSAL_BYTES_MAX + 16);
+}
+
+/// Adds a namespace whose deployers have the service of its name.
+fn add_team(cluster: &mut Cluster, name: &str) {
+    let (key, end) = cairn_state::workflow::paths(name);
+    let perm = Some(Permission { perm_type: 2, key: key.into(), range_end: end.into() });
+    for change in [
+        change_auth::Change::AddRole(AuthRoleAddRequest { name: name.into() }),
+        change_auth::Change::GrantPermission(AuthRoleGrantPermissionRequest { name: name.into(), perm }),
+    ] {
+        cluster.execute(Kind::ChangeAuth(ChangeAuth { change: Some(change), ..Default::default() }));
+    }
+    let grant = NamespaceGrant {
+        namespace: name.into(),
+        role: name.into(),
+        permissions: vec![NamespacePermission::Deploy.into()],
+    };
+    for change in [change_access::Change::CreateNamespace(Namespace::new(name)), change_access::Change::Grant(grant)] {
+        cluster.execute(Kind::ChangeAccess(ChangeAccess { change: Some(change) }));
+    }
+}
+
+/// Whether a job of team `a` becomes a deployment with this service.
+fn registers(format: u32, name: &str) -> bool {
+    let mut cluster = Cluster::new(format);
+    add_team(&mut cluster, "a");
+    add_team(&mut cluster, "b");
+    let step = JobStep {
+        task: Some(TaskSpec { command: vec!["serve".into()], ..Default::default() }),
+        options: Some(TaskOptions { ports: vec![Port { name: "http".into(), number: 0 }], ..Default::default() }),
+        ..Default::default()
+    };
+    let service = Some(Service { count: 1, deployment: "http".into(), ..Default::default() });
+    let spec = JobSpec { name: "a:job".into(), steps: vec![step], service, ..Default::default() };
+    let register = RegisterJob {
+        job: spec.name.clone(),
+        asked: Some(JobDeployment { program: cairn_state::service::program_of(&spec), ..Default::default() }),
+        found: Some(PutDeployment {
+            force: false,
+            deployment: None,
+            services: vec![DurableService { name: name.into(), ..Default::default() }],
+        }),
+        ..Default::default()
+    };
+    cluster.execute(Kind::PutJob(PutJob { spec: Some(spec), ..Default::default() }));
+    let mut change = |change| cluster.execute(Kind::ChangeDeployment(ChangeDeployment { change: Some(change) }));
+    change(change_deployment::Change::Register(register));
+    let removal = change(change_deployment::Change::Remove(RemoveDeployment { id: 1, force: false }));
+    !matches!(removal, reply::Kind::Rejection(Rejection { kind: Some(rejection::Kind::NotFound(_)), .. }))
+}
+
+#[test]
+fn a_job_takes_no_service_name_that_only_another_team_is_granted() {
+    assert_eq!(["a", "b", "free"].map(|name| registers(NEWEST, name)), [true, false, true]);
+    assert!(registers(7, "b"));
+}
+
+#[test]
+fn format_7_stores_no_field_that_released_members_drop() {
+    let digest = |format, disconnect_ms| {
+        let mut cluster = Cluster::new(format);
+        let task = Some(TaskSpec { command: vec!["true".into()], ..Default::default() });
+        let options = Some(TaskOptions { disconnect_ms, ..Default::default() });
+        cluster.execute(Kind::SubmitWith(cairn_model::proto::v1::SubmitWith {
+            spec: task.clone(),
+            options: options.clone(),
+            ..Default::default()
+        }));
+        let spec = JobSpec {
+            name: "job".into(),
+            steps: vec![JobStep { task, options, ..Default::default() }],
+            ..Default::default()
+        };
+        cluster.execute(Kind::PutJob(PutJob { spec: Some(spec), ..Default::default() }));
+        cluster.view().0.rows_digest
+    };
+    assert_eq!([7, NEWEST].map(|format| digest(format, 0) == digest(format, 1_000)), [true, false]);
+}
+
+#[test]
+fn a_name_with_a_zero_byte_is_not_taken_for_another() {
+    let task = Some(TaskSpec { command: vec!["true".into()], ..Default::default() });
+    let spec =
+        JobSpec { name: "web".into(), steps: vec![JobStep { task, ..Default::default() }], ..Default::default() };
+    let mut cluster = Cluster::new(8);
+    let put = cluster.execute(Kind::PutJob(PutJob { spec: Some(spec), ..Default::default() }));
+    assert!(matches!(put, reply::Kind::PutJob(_)), "{put:?}");
+
+    let restart = Kind::ControlJob(ControlJob { name: "web\0".into(), verb: control_job::Verb::Restart.into() });
+    assert!(cairn_state::command::check_kind(&restart).is_err());
+    // A member of version 0.4 may have put it into the log.
+    let kind = Some(rejection::Kind::NotFound("job web\0".into()));
+    assert_eq!(cluster.execute(restart), reply::Kind::Rejection(Rejection { kind, detail: None }));
+    assert_eq!(cluster.findings(), Vec::<String>::new());
+
+    let asked = ListEvents { job: "web\0".into(), ..Default::default() };
+    assert_eq!(cairn_state::event::list(&cluster.view().1, &asked).unwrap().events, []);
+}

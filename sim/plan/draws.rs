@@ -1,0 +1,149 @@
+//! What a seed draws for whole nodes besides its [`Plan`], as data: the further loads, the randomness of their clients, and
+//! the small limits. A case that keeps these has the same loads under any seed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use cairn_model::io::{Rng, RngStream};
+use serde::{Deserialize, Serialize};
+
+use super::{Plan, aim, limits};
+use crate::host::world::Seed;
+use crate::record::reach;
+
+/// The loads' part of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Draws {
+    /// The loads that run besides those of the plan.
+    pub loads: BTreeSet<Extra>,
+    /// Seeds what each client does.
+    pub clients: u64,
+    /// The clients that have another seed, by the label of their random stream.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub redrawn: BTreeMap<String, u64>,
+    /// The limits that are small, with their values.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub limits: BTreeMap<String, u8>,
+}
+
+/// A load that a [`Plan`] has no field for, or that runs in some plans without its field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Extra {
+    /// Operators of four services. Like the next five, it needs a plan with submitters.
+    Services,
+    /// Backups of volumes, beside the services.
+    VolumeBackups,
+    /// Clients of one VM.
+    Vm,
+    /// Schedules and pipelines.
+    Jobs,
+    /// Workflows and their hosts.
+    Workflows,
+    /// A client that follows the output of tasks.
+    Output,
+    /// An operator who reads the list of problems.
+    Problems,
+    /// Backups of the servers.
+    ServerBackups,
+    /// The restore of a small cluster of its own.
+    Restore,
+    /// Routes and certificates, on a small cluster of their own.
+    Sites,
+    /// Good and bad versions of an application of actors.
+    Deploys,
+    /// Callers that time their requests while one machine fails. It needs the faults of that aim.
+    Failover,
+    /// The members' wall clocks agree until a fault steps one, so that no timer may be early.
+    SyncedClocks,
+}
+
+/// Each load with the label of its draw, its share of the seeds in thousandths, and the aim that always has it.
+const EXTRAS: [(Extra, &str, u64, &str); 13] = [
+    (Extra::Services, "services", 200, BACKUPS),
+    (Extra::VolumeBackups, "has backups of volumes", 400, BACKUPS),
+    (Extra::Vm, "vms", 300, ""),
+    (Extra::Jobs, "jobs", 250, ""),
+    (Extra::Workflows, "workflows", 250, ""),
+    (Extra::Output, "follower", 300, ""),
+    (Extra::Problems, "operator of problems", 300, ""),
+    (Extra::ServerBackups, "has backups of servers", 100, BACKUPS),
+    (Extra::Restore, "has a restore", 60, BACKUPS),
+    (Extra::Sites, "has sites", 20, "sites-and-certificates"),
+    (Extra::Deploys, "", 0, "actors-that-are-deployed"),
+    (Extra::Failover, "", 0, aim::one_machine::NAME),
+    (Extra::SyncedClocks, "", 0, "timers-through-outages-and-a-wrong-clock"),
+];
+const BACKUPS: &str = "backups-and-restores";
+
+impl Extra {
+    /// Those that suit any plan whose keys have no quota.
+    pub(crate) fn general() -> Vec<Self> {
+        EXTRAS
+            .iter()
+            .map(|(extra, ..)| *extra)
+            .filter(|it| ![Self::Failover, Self::SyncedClocks].contains(it))
+            .collect()
+    }
+
+    /// The loads that a seed's randomness adds to a plan.
+    pub(crate) fn draw(rng: &Rng, plan: &Plan) -> BTreeSet<Self> {
+        let mut loads = BTreeSet::new();
+        for (extra, label, permille, aim) in EXTRAS {
+            if plan.aim.as_deref() == Some(aim) || rng.stream(label).chance(permille) {
+                loads.insert(extra);
+            }
+        }
+        loads
+    }
+}
+
+impl Draws {
+    /// What a seed draws for a plan. A case that has only these two runs with it.
+    pub fn of(seed: Seed, plan: &Plan) -> Self {
+        let rng = seed.rng();
+        Self { loads: Extra::draw(&rng, plan), clients: seed.0, redrawn: BTreeMap::new(), limits: limits::draw(&rng) }
+    }
+
+    pub(crate) fn has(&self, extra: Extra) -> bool {
+        self.loads.contains(&extra)
+    }
+
+    /// The random stream of a client. Do not rename labels: a case's run depends on them.
+    pub(crate) fn stream(&self, label: &str) -> RngStream {
+        reach::note_client(label);
+        Seed(self.redrawn.get(label).copied().unwrap_or(self.clients)).rng().stream(label)
+    }
+
+    /// Checks that a user has named only limits that may be small.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        for (name, value) in &self.limits {
+            if !limits::NAMES.contains(&&**name) {
+                return Err(format!("there is no limit {name}; the limits are {}", limits::NAMES.join(", ")));
+            }
+            if *value == 0 {
+                return Err(format!("the limit {name} is 0, and must be from 1 to {}", u8::MAX));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Draws {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.loads.is_empty() {
+            let names = Vec::from_iter(
+                self.loads.iter().map(|extra| serde_json::to_string(extra).expect("a name is JSON").replace('"', "")),
+            );
+            writeln!(f, "further loads: {}", names.join(", "))?;
+        }
+        if !self.limits.is_empty() {
+            let limits = Vec::from_iter(self.limits.iter().map(|(name, value)| format!("{name} = {value}")));
+            writeln!(f, "small limits: {}", limits.join(", "))?;
+        }
+        Ok(())
+    }
+}

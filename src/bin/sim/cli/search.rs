@@ -1,0 +1,216 @@
+//! `sim search`: runs the scripts that the [search](cairn_sim::search) proposes, and reports those that fail.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use cairn_sim::bugs::known;
+use cairn_sim::run::job::Done;
+use cairn_sim::run::script::{Level, Script};
+use cairn_sim::search::{Attempt, Search, Settings, Tally};
+use serde::Serialize;
+
+use super::child::Pool;
+use super::{JOBS_MAX, SHRINKING, Setting, cases, check_writable, cores, lock, write_json};
+
+/// A search ends early once it has found so many different failures.
+const FAILURES_MAX: usize = 20;
+const SEARCH_MAX: Duration = Duration::from_secs(30 * 86_400);
+
+/// The options of `sim search`.
+#[derive(clap::Args)]
+pub struct Options {
+    /// How long to search, such as 10m; runs that have begun by then still end
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_span)]
+    span: Duration,
+    /// The seed of the first fresh plan [default: a new one]
+    #[arg(long)]
+    from: Option<u64>,
+    /// Learn nothing, and run only fresh plans
+    #[arg(long)]
+    plain: bool,
+    /// Number of parallel runs
+    #[arg(long, default_value_t = cores() as u64, value_parser = clap::value_parser!(u64).range(1..=JOBS_MAX))]
+    jobs: u64,
+    /// Write the case of each failure into this directory
+    #[arg(long, value_name = "DIRECTORY", default_value = ".")]
+    out: PathBuf,
+    /// Write a JSON report to this file
+    #[arg(long)]
+    pub(super) json: Option<PathBuf>,
+}
+
+fn parse_span(text: &str) -> Result<Duration, String> {
+    match cairn_jobs::units::span(text)? {
+        span if span > SEARCH_MAX => Err("a search lasts at most 720h".into()),
+        span => Ok(span),
+    }
+}
+
+/// What `--json` writes.
+#[derive(Default, Serialize)]
+struct Outcome {
+    from: u64,
+    real_seconds: f64,
+    methods: Vec<Tally>,
+    /// How often each mark was hit.
+    marks: BTreeMap<String, u64>,
+    failures: Vec<Failure>,
+}
+
+/// The first run that has failed in some way.
+#[derive(Serialize)]
+struct Failure {
+    /// The name of the oracle that failed, or `crash` or `liveness`.
+    symptom: String,
+    verdict: String,
+    /// The file that replays it.
+    case: PathBuf,
+    /// The runs that have failed in this way.
+    runs: u64,
+    #[serde(skip)]
+    found: (Script, Done),
+}
+
+/// Searches, and prints what it has found. Returns the exit status.
+///
+/// # Errors
+/// A process could not be started, or a file not written.
+pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
+    let from = options.from.unwrap_or_else(|| cairn_sys::wall_ms() % 1_000_000_000);
+    check_writable(&options.out.join(format!("case-{from}-1.json")))?;
+    let settings = Settings { from, levels: setting.levels(), learns: !options.plain, aim: setting.mode.aim };
+    let (began, search) = (Instant::now(), Mutex::new(Search::new(settings)));
+    let (outcome, progress) = (Mutex::new(Outcome { from, ..Outcome::default() }), Progress::new(options.span));
+
+    let goes_on = |_: &Search| began.elapsed() < options.span && lock(&outcome).failures.len() < FAILURES_MAX;
+    drive(&search, &Pool::new(setting.mode), options.jobs, &goes_on, &|attempt, done| {
+        let tallies = lock(&search).tallies();
+        let outcome = &mut *lock(&outcome);
+        if let Some(failure) = outcome.add(attempt, done, options)? {
+            progress.clear();
+            println!("{}\nreproduce with: {}", failure.found.1.text, setting.command("run", &failure.case));
+        }
+        progress.show(&tallies, outcome.failures.len());
+        Ok(())
+    })?;
+    progress.clear();
+
+    let outcome = &mut *lock(&outcome);
+    (outcome.methods, outcome.real_seconds) = (lock(&search).tallies(), began.elapsed().as_secs_f64());
+    if let Some(path) = &options.json {
+        write_json(path, outcome)?;
+    }
+    outcome.print();
+    if let Some(Failure { case, found: (script, _), .. }) = outcome.failures.first() {
+        println!("\nshrinking {} for up to {} s:", case.display(), SHRINKING.as_secs());
+        let began = Instant::now();
+        match cases::smallest(script.clone(), &|_| began.elapsed() < SHRINKING, &|_| {}, setting.mode)? {
+            Some((small, _)) => write_json(case, &small)?,
+            None => println!("it passes when it runs again; something may have killed its process"),
+        }
+    }
+    Ok(outcome.failures.iter().map(|failure| failure.found.1.code).max().unwrap_or(0))
+}
+
+/// Runs what a search proposes in `jobs` processes, for as long as `goes_on`. `on_done` gets each result after the search.
+///
+/// # Errors
+/// The first of a process that could not be started, or of `on_done`.
+pub fn drive(
+    search: &Mutex<Search>,
+    pool: &Pool,
+    jobs: u64,
+    goes_on: &(dyn Fn(&Search) -> bool + Sync),
+    on_done: &(dyn Fn(Attempt, Done) -> Result<(), String> + Sync),
+) -> Result<(), String> {
+    let attempts = std::iter::from_fn(|| {
+        let search = &mut *lock(search);
+        goes_on(search).then(|| search.propose())
+    });
+    let each = |attempt: Attempt| {
+        let done = pool.run(&attempt.job)?;
+        lock(search).learn(&attempt, &done);
+        on_done(attempt, done)
+    };
+    super::in_parallel(jobs, attempts, each).map(drop)
+}
+
+impl Outcome {
+    /// Returns the failure if it is of a new kind.
+    fn add(&mut self, attempt: Attempt, done: Done, options: &Options) -> Result<Option<&Failure>, String> {
+        for (name, count) in &done.marks {
+            *self.marks.entry(name.clone()).or_default() += count;
+        }
+        let Some(symptom) = done.symptom.clone() else { return Ok(None) };
+        if let Some(same) = self.failures.iter_mut().find(|failure| failure.found.1.signature() == done.signature()) {
+            same.runs += 1;
+            return Ok(None);
+        }
+        // An earlier search with this seed may have left cases that are still needed.
+        let paths = (1..).map(|number| options.out.join(format!("case-{}-{number}.json", self.from)));
+        let case = paths.into_iter().find(|path| path.symlink_metadata().is_err()).expect("numbers do not end");
+        write_json(&case, &attempt.job.script)?;
+        let verdict = done.verdict.clone();
+        Ok(Some(self.failures.push_mut(Failure { symptom, verdict, case, runs: 1, found: (attempt.job.script, done) })))
+    }
+
+    fn print(&self) {
+        println!("{:<8} {:<10} {:>8} {:>12} {:>13}", "level", "plans", "runs", "CPU seconds", "new features");
+        for Tally { level, method, runs, cpu_seconds, features } in &self.methods {
+            let method = format!("{method:?}").to_lowercase();
+            println!("{:<8} {method:<10} {runs:>8} {cpu_seconds:>12.0} {features:>13}", level.name());
+        }
+        for (name, runs) in self.marks.iter().filter(|(name, _)| name.starts_with(known::MARK_PREFIX)) {
+            println!("{name}, in {runs} of the runs");
+        }
+        for Failure { symptom, case, runs, .. } in &self.failures {
+            println!("failed: {symptom}, in {runs} of the runs; the first is {}", case.display());
+        }
+        let failed = if self.failures.is_empty() { "no run failed" } else { "some runs failed" };
+        println!("a search from {} for {:.0} s: {failed}", self.from, self.real_seconds);
+    }
+}
+
+/// A progress line: redrawn in place on a terminal, otherwise printed once a minute.
+struct Progress {
+    began: Instant,
+    span: Duration,
+    on_terminal: bool,
+    shown: Mutex<Instant>,
+}
+
+impl Progress {
+    fn new(span: Duration) -> Self {
+        let began = Instant::now();
+        Self { began, span, on_terminal: std::io::stderr().is_terminal(), shown: Mutex::new(began) }
+    }
+
+    fn show(&self, tallies: &[Tally], failures: usize) {
+        let shown = &mut *lock(&self.shown);
+        if shown.elapsed() < Duration::from_millis(if self.on_terminal { 200 } else { 60_000 }) {
+            return;
+        }
+        *shown = Instant::now();
+        let mut runs = Vec::new();
+        for of_level in tallies.chunk_by(|one, next| one.level == next.level) {
+            runs.push(format!(
+                "{} {}",
+                of_level.iter().map(|tally| tally.runs).sum::<u64>(),
+                Level::name(of_level[0].level)
+            ));
+        }
+        let features: u64 = tallies.iter().map(|tally| tally.features).sum();
+        let left = self.span.saturating_sub(self.began.elapsed()).as_secs();
+        let (begin, end) = if self.on_terminal { ("\r", "\x1b[K") } else { ("", "\n") };
+        eprint!("{begin}runs: {}; {features} features; {failures} failures; {left} s left{end}", runs.join(", "));
+    }
+
+    fn clear(&self) {
+        if self.on_terminal {
+            eprint!("\r\x1b[K");
+        }
+    }
+}
