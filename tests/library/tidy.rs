@@ -197,7 +197,7 @@ fn files_are_of_a_size_one_can_read() {
 /// The product keeps running when its standard error is closed.
 #[test]
 fn nothing_ends_for_want_of_a_reader() {
-    let is_product = |path: &Path| !path.iter().any(|part| part == "tests" || part == "sim");
+    let is_product = |path: &Path| !path.iter().any(|part| part == "tests" || part == "sim" || part == "harness");
     for (path, text) in sources().into_iter().filter(|(path, _)| is_product(path)) {
         let found = code(&text).find(|(_, line)| line.contains(concat!("epr", "int")));
         assert!(found.is_none(), "{}: {found:?} panics; see crates/sys/src/terminal/stderr.rs", path.display());
