@@ -69,11 +69,13 @@ pub(crate) fn on_a_thread<T: Send + 'static>(
 ) -> Result<T, String> {
     #[allow(clippy::disallowed_methods)]
     let thread = std::thread::Builder::new().name(format!("seed-{}", seed.0)).spawn(body);
-    thread.map_err(|error| error.to_string())?.join().map_err(|panic| {
-        let text = panic.downcast_ref::<String>().cloned();
-        text.or(panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
-            .unwrap_or_else(|| "a panic without a message".into())
-    })
+    thread.map_err(|error| error.to_string())?.join().map_err(|panic| message_of(&*panic))
+}
+
+/// The message of a panic.
+pub(crate) fn message_of(panic: &(dyn std::any::Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+    text.unwrap_or("a panic without a message").into()
 }
 
 /// How a host goes down.

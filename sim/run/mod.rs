@@ -7,8 +7,12 @@ mod report;
 pub mod script;
 pub mod shrink;
 
+use std::cell::Cell;
 use std::future::Future;
+use std::mem::ManuallyDrop;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -101,12 +105,25 @@ pub fn run_plan(seed: Seed, plan: Plan, mode: Mode) -> Report {
 fn run_nodes(script: NodesScript, mode: Mode) -> Report {
     let NodesScript { seed, plan, draws, branches } = script;
     limits::set(draws.limits.clone());
-    world::run_here(Seed(seed), Trace::new(mode.print, mode.record, mode.stop), async |world| {
+    // A panic of a client or of an oracle ends the runtime. The run is kept outside it, for the report.
+    let kept = Cell::new(None);
+    let live = async |world: Arc<World>| {
         if mode.measure {
             cost::measure();
         }
         world.network.set_branches(branches.iter().map(|branch| (branch.at, Seed(branch.seed).rng())));
-        Run::new(world, plan, draws).live(mode.record).await
+        let run = Rc::new(Run::new(world, plan, draws));
+        kept.set(Some(run.clone()));
+        let report = run.live(mode.record).await;
+        kept.set(None);
+        report
+    };
+    let trace = Trace::new(mode.print, mode.record, mode.stop);
+    catch_unwind(AssertUnwindSafe(|| world::run_here(Seed(seed), trace, live))).unwrap_or_else(|panic| {
+        // Its destructors need the runtime, and the panic may have poisoned a lock that the report needs.
+        let Some(run) = kept.take().map(ManuallyDrop::new) else { resume_unwind(panic) };
+        let verdict = Verdict::Crash(format!("the run panicked: {}", world::message_of(&*panic)));
+        catch_unwind(AssertUnwindSafe(|| run.report(verdict, mode.record))).unwrap_or_else(|_| resume_unwind(panic))
     })
 }
 
@@ -176,7 +193,7 @@ impl Run {
         }
     }
 
-    async fn live(self, record: bool) -> Report {
+    async fn live(&self, record: bool) -> Report {
         let trace = self.cluster.world.trace.clone();
         let (verdict, stopped) = match select(pin!(self.phases()), pin!(trace.stopped())).await {
             Either::Left((verdict, _)) => (verdict.err().unwrap_or(Verdict::Passed), None),
@@ -186,6 +203,11 @@ impl Run {
             }
         };
         let failed = (verdict != Verdict::Passed).then(|| self.cluster.describe());
+        Report { stopped, failed, ..self.report(verdict, record) }
+    }
+
+    /// Works without the runtime, too.
+    fn report(&self, verdict: Verdict, record: bool) -> Report {
         let recording = record.then(|| Box::new(self.recording(&verdict)));
         self.cluster.world.network.set_wiretap(None);
         let watched = self.cluster.watch.state();
@@ -205,8 +227,8 @@ impl Run {
             marks: mark::take(),
             costs: cost::take(),
             recording,
-            stopped,
-            failed,
+            stopped: None,
+            failed: None,
             history: records,
         }
     }

@@ -170,7 +170,9 @@ impl Script {
             Self::Control(plan) => format!("{} steps", plan.steps.len()),
             Self::Core(Case { plan, .. }) | Self::Nodes(NodesScript { plan, .. }) => {
                 let operations = plan.clients as u64 * plan.operations + plan.submitters as u64 * plan.tasks;
-                format!("{} faults, {operations} operations, {} nodes", plan.faults.len(), plan.nodes)
+                let size = format!("{} faults, {operations} operations, {} nodes", plan.faults.len(), plan.nodes);
+                let Self::Nodes(NodesScript { draws, .. }) = self else { return size };
+                format!("{size}, {} further loads, {} small limits", draws.loads.len(), draws.limits.len())
             }
         }
     }

@@ -152,6 +152,15 @@ fn a_search_reaches_new_features_by_varying_what_it_has_kept() {
 }
 
 #[test]
+fn a_run_that_panics_outside_the_nodes_keeps_its_record() {
+    // Clients that have no key to choose from panic.
+    let case = Case { seed: 1, plan: Plan { clients: 1, operations: 5, keys: 0, ..Plan::quiet(3) } };
+    let report = case.run(Mode { record: true, ..Mode::default() });
+    assert!(matches!(report.verdict, Verdict::Crash(_)), "{report}");
+    assert!(report.trace.1 > 0 && report.recording.is_some_and(|recording| recording.notes.len() > 10));
+}
+
+#[test]
 fn every_bug_can_be_planted() {
     let mutants = mutant::all();
     let files: BTreeSet<&str> = mutants.iter().flat_map(|mutant| mutant.edits.iter().map(|edit| &*edit.file)).collect();
@@ -179,7 +188,7 @@ fn a_mistake_is_refused_before_anything_runs() {
     assert!(refusal("sweep --count 1 --jobs 0").contains("--jobs"));
     assert!(refusal("sweep --count 2 --from 18446744073709551615").contains("would end after"));
     assert!(refusal("search --for soon").contains("soon"));
-    assert!(refusal("search --for 1s --out missing").contains("write missing/"));
+    assert!(refusal("search --for 1s --out /dev/null/cases").contains("make /dev/null/cases"));
     assert!(refusal("sweep --count 1 --json no/report.json").contains("write no/report.json"));
 
     let mut case = Case::of_seed(7, Mode::default());

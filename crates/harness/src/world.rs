@@ -195,8 +195,11 @@ impl World {
     /// Checks the invariants, and that no command has found its subject damaged.
     pub fn check_invariants(&self) {
         let (findings, damaged) = (self.cluster.findings(), self.cluster.view().0.damaged);
-        if !findings.is_empty() || damaged > 0 {
-            self.violate(INVARIANTS, format!("{damaged} subjects are damaged; {findings:?}"));
+        if !findings.is_empty() {
+            self.violate(INVARIANTS, findings.join("; "));
+        }
+        if damaged > 0 {
+            self.violate(INVARIANTS, format!("commands have found {damaged} subjects damaged"));
         }
     }
 

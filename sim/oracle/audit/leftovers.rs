@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::limits::SESSION_TTL;
-use cairn_model::proto::v1::CopyRole;
 use cairn_model::proto::v1::hold::Cause;
+use cairn_model::proto::v1::{CopyRole, RunState};
 use cairn_model::table::{Read as _, Table};
 use cairn_model::time::ClusterTime;
-use cairn_state::lease;
 use cairn_state::table::ALL;
+use cairn_state::{job, lease, workflow};
 
 use super::{Doubts, Needs, PROMPT, SOON, Scene};
 use crate::oracle::key_leases::KeyLeases;
@@ -26,7 +26,7 @@ pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault>
     let mut raise = |patience, what| _ = doubts.raise(NONE_LEFT, Needs::AllMachines, patience, what);
     for (job, _) in scene.jobs.values().filter(|(job, _)| job.stopped) {
         let mut tasks = scene.tasks.iter().filter(|task| task.job == job.name).peekable();
-        if job.removed && tasks.peek().is_none() {
+        if job.removed && tasks.peek().is_none() && !awaits_workflow(scene, &job.name)? {
             raise(STOP_MAX, format!("the removed job {} is still there", job.name));
         }
         for task in tasks.filter(|task| !task.stop_wanted && task.instance.as_ref().is_some_and(|it| it.program == 0)) {
@@ -83,4 +83,16 @@ fn leases(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {
         }
     }
     Ok(())
+}
+
+/// Whether a step of the job is a workflow's run that has not ended. Its host must compensate before the job can go.
+fn awaits_workflow(scene: &Scene<'_>, name: &str) -> Result<bool, Fault> {
+    for step in job::get(scene.rows, name)?.runs.iter().flat_map(|run| &run.steps) {
+        if let Some((workflow, id)) = step.workflow_run.split_once('/')
+            && workflow::find(scene.rows, workflow, id)?.is_some_and(|run| run.state() == RunState::Running)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

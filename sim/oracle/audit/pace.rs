@@ -108,7 +108,7 @@ impl<'a> Service<'a> {
     fn compare(&self, before: Pace, pace: &mut Pace) -> Result<(), Fault> {
         pace.gaps = before.gaps.iter().copied().filter(|place| self.is_gap(*place)).collect();
         for (task, instance) in &self.instances {
-            let has_failed = task.attempts.iter().any(|attempt| attempt.exit.is_some());
+            let has_failed = instance.silent || task.attempts.iter().any(|attempt| attempt.exit.is_some());
             if before.starting.contains_key(&task.id) && !has_failed && instance.health_since_ms == 0 {
                 pace.starting.insert(task.id, instance.place);
             }
@@ -152,7 +152,11 @@ impl<'a> Service<'a> {
             .scene
             .place(attempt.worker)
             .is_some_and(|place| !self.scene.truth.disturbances.since(from).iter().any(|scope| scope.touches(place)));
+        // A user's order, such as a move, stops all instances that share the volume.
+        let is_ordered = row.options.as_ref().is_some_and(|options| !options.volumes.is_empty())
+            && self.scene.volumes.iter().any(|volume| volume.home == attempt.worker && !volume.orders.is_empty());
         is_reachable
+            && !is_ordered
             && !self.scene.truth.oracles.get::<Orders>().stopped.contains(&row.id)
             && row.preempted_by == 0
             && row.instance.as_ref().is_some_and(|instance| !instance.silent && !instance.restart_wanted)

@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::path::Path;
 
-use cairn_model::limits::MESSAGE_BYTES_MAX;
+use cairn_model::limits::{ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, MESSAGE_BYTES_MAX};
 use cairn_sim::plan::Plan;
 use cairn_sim::plan::fault::Places;
 use cairn_sim::run::script::{Level, Script};
@@ -76,6 +76,10 @@ fn check(plan: &Plan) -> Result<(), String> {
         if !bound.contains(&value) {
             return Err(format!("{field} is {value}, and must be from {} to {}", bound.start(), bound.end()));
         }
+    }
+    if !(ELECTION_TIMEOUT_MIN..=ELECTION_TIMEOUT_MAX).contains(&plan.election_timeout) {
+        let bounds = format!("from {ELECTION_TIMEOUT_MIN:?} to {ELECTION_TIMEOUT_MAX:?}");
+        return Err(format!("election_timeout is {:?}, and must be {bounds}", plan.election_timeout));
     }
     let (min, max) = (plan.weather.delay_min, plan.weather.delay_max);
     if min > max {

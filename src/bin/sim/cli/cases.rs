@@ -1,7 +1,7 @@
 //! `sim run`, `sim replay` and `sim shrink`: one seed, or a saved case.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cairn_sim::bugs::known::{self, KnownFailure};
 use cairn_sim::record::trace::Stop;
@@ -11,7 +11,7 @@ use cairn_sim::run::script::{Level, Script};
 use cairn_sim::run::shrink::{Case, shrink_script};
 use cairn_sim::run::{Mode, Recording, Report, Verdict};
 
-use super::{Files, Setting, case_file, check_writable, child, panics, usage, write, write_json};
+use super::{Files, SHRINKING, Setting, case_file, check_writable, child, interrupt, panics, usage, write, write_json};
 
 /// The seeds under which the case of a known failure is tried.
 const KNOWN_SEEDS: u64 = 100;
@@ -51,7 +51,9 @@ pub fn run(seed: Option<u64>, path: Option<&Path>, files: &Files, setting: Setti
 
 fn write_files(report: &Report, files: &Files) -> Result<(), String> {
     if let Some(path) = &files.html {
-        // A run that has panicked leaves no recording. Its page has only the verdict and the plan.
+        if report.recording.is_none() {
+            eprintln!("warning: the panic has left no record of this run, so its page is empty; try --print");
+        }
         let empty = Recording { notes: Vec::new(), hosts: Vec::new() };
         write(path, diagram::page(report, report.recording.as_deref().unwrap_or(&empty)))?;
     }
@@ -74,8 +76,8 @@ fn print(script: &Script, report: &Report) {
         println!("{}{}: {}", known::MARK_PREFIX, failure.name, failure.what);
     }
     println!("{}", script.summary(report));
-    if let (Verdict::Crash(_), Some(location)) = (&report.verdict, panics::last_location()) {
-        println!("the last panic was at {location}");
+    if let (Verdict::Crash(_), Some(last)) = (&report.verdict, panics::take_last()) {
+        println!("{last}");
     }
 }
 
@@ -155,7 +157,7 @@ pub fn replay(seed: Option<u64>, case: Option<&Path>, setting: Setting) -> i32 {
 ///
 /// # Errors
 /// No process could be started for a run.
-pub fn smallest(
+fn smallest(
     script: Script,
     go_on: &dyn Fn(usize) -> bool,
     found: &dyn Fn(&Script),
@@ -179,6 +181,15 @@ pub fn smallest(
     let done = run(&pool, &small)?;
     println!("{small}{}\nleft: {}", done.text, small.size());
     Ok(Some((small, done)))
+}
+
+/// Like [`smallest`], for [`SHRINKING`] or until the user interrupts it.
+///
+/// # Errors
+/// No process could be started for a run.
+pub fn shrink_briefly(script: Script, found: &dyn Fn(&Script), mode: Mode) -> Result<Option<(Script, Done)>, String> {
+    let began = Instant::now();
+    smallest(script, &|_| began.elapsed() < SHRINKING && !interrupt::has_come(), found, mode)
 }
 
 /// Shrinks a failing seed or case. The file `out` has the smallest case so far, so an interrupt loses nothing. Returns the

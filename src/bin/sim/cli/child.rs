@@ -15,6 +15,8 @@ use cairn_sim::run::Mode;
 use cairn_sim::run::job::{Done, Job};
 use nix::sys::resource::{Resource, UsageWho, setrlimit};
 
+use super::{interrupt, panics};
+
 /// The interval at which the watchdog samples CPU time. After `LOOKS_MAX` consecutive samples without progress, the run
 /// is considered blocked rather than slowed by a busy machine.
 const LOOK: Duration = Duration::from_secs(10);
@@ -31,7 +33,7 @@ pub const WORD: &str = "child";
 /// The child's main loop: reads jobs from stdin and writes results to stdout.
 ///
 /// # Errors
-/// The parent is gone, or sent a malformed job.
+/// The parent has sent a malformed job.
 pub fn serve(mode: Mode) -> Result<(), String> {
     // A mutant may allocate in an endless loop. The limit may be lower already.
     if mode.mutant.is_some() {
@@ -44,9 +46,14 @@ pub fn serve(mode: Mode) -> Result<(), String> {
         let line = line.map_err(|error| error.to_string())?;
         let job = Job::decode(&line)?;
         run(Some(Watched::new(job.cpu_max)))?;
-        let done = job.run(mode);
+        let mut done = job.run(mode);
         run(None)?;
-        writeln!(io::stdout(), "{}", done.encode()).map_err(|error| error.to_string())?;
+        if let (Some(last), Some(_)) = (panics::take_last(), &done.symptom) {
+            done.text = format!("{}\n{last}", done.text);
+        }
+        if writeln!(io::stdout(), "{}", done.encode()).is_err() {
+            break; // the parent is gone
+        }
     }
     Ok(())
 }
@@ -183,7 +190,13 @@ impl Child {
     fn end(self) -> String {
         let Self { mut process, jobs, .. } = self;
         drop(jobs);
-        process.wait().map_or_else(|error| error.to_string(), |status| status.to_string())
+        match process.wait() {
+            Ok(status) => {
+                interrupt::note_end_of_child(status);
+                status.to_string()
+            }
+            Err(error) => error.to_string(),
+        }
     }
 }
 

@@ -1,13 +1,14 @@
 //! The simulator's command line.
 //!
 //! Exit status: 0 passed; 2 wrong usage; 10 safety; 11 liveness; 12 crash; 13 not deterministic; 14 a mark was never
-//! hit.
+//! hit; 130 interrupted.
 
 mod bugs;
 mod case_file;
 mod cases;
 mod child;
 mod copy;
+mod interrupt;
 mod panics;
 mod report;
 mod score;
@@ -16,7 +17,7 @@ mod sweep;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cairn_sim::bugs::mutant::{self, Effort};
 use cairn_sim::oracle::determinism;
@@ -84,24 +85,36 @@ impl Setting {
         }
     }
 
+    /// The program with its mutant. Only the simulator that `score` has built knows the generated ones.
+    fn program(self) -> String {
+        match (self.mode.mutant, std::env::current_exe()) {
+            (Some(name), Ok(path)) if name.starts_with(GENERATED) => format!("{} --mutant={name}", quoted(&path)),
+            (Some(name), _) => format!("sim --mutant={name}"),
+            (None, _) => "sim".into(),
+        }
+    }
+
     /// The command line that does `verb` to a case file.
     fn command(self, verb: &str, case: &Path) -> String {
-        let mutant = self.mode.mutant.map(|name| format!("--mutant={name} ")).unwrap_or_default();
-        let level = if self.mode.model { "--model " } else { "" };
-        format!("sim {mutant}{level}{verb} --case {}", case.display())
+        let level = if self.mode.model { "--level=core " } else { "" };
+        format!("{} {level}{verb} --case {}", self.program(), quoted(case))
     }
 
     /// The command line that does `verb` to a seed.
     fn command_for_seed(self, verb: &str, seed: u64) -> String {
-        let mutant = self.mode.mutant.map(|name| format!("--mutant={name} ")).unwrap_or_default();
         let aim = self.mode.aim.map(|name| format!("--aim={name} ")).unwrap_or_default();
         let level = match self.level {
-            Some(Level::Core) => "--model ",
-            Some(Level::Control) => "--level=control ",
-            _ => "",
+            None | Some(Level::Nodes) => String::new(),
+            Some(level) => format!("--level={} ", level.name()),
         };
-        format!("sim {mutant}{aim}{level}{verb} --seed {seed}")
+        format!("{} {aim}{level}{verb} --seed {seed}", self.program())
     }
+}
+
+/// A path as one word of a shell's command line.
+fn quoted(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    shlex::try_quote(&text).map_or_else(|_| text.to_string(), String::from)
 }
 
 /// The output files of a run.
@@ -411,7 +424,9 @@ fn mode(mutant: Option<String>, aim: Option<String>) -> Result<Mode, String> {
 fn only_whole(command: &Command, setting: Setting) -> Result<Setting, String> {
     let is_control = setting.level == Some(Level::Control);
     let what = match command {
-        _ if is_control && setting.mode.aim.is_some() => "--aim",
+        _ if is_control && setting.mode.aim.is_some() => {
+            return Err("the control plane has no aims: leave out --aim or --level".into());
+        }
         Command::Run { files: Files { html: Some(_), .. }, .. } => "--html",
         Command::Run { files: Files { history: Some(_), .. }, .. } => "--history",
         Command::Real(_) => "real",
@@ -478,14 +493,15 @@ fn sweep(
     setting: Setting,
 ) -> Result<i32, String> {
     let (all_marks, json) = options;
+    interrupt::watch();
     let outcome = sweep::run(from, count, jobs, setting)?;
     json.map_or(Ok(()), |path| write_json(&path, &outcome))?;
     outcome.print(jobs, all_marks);
-    if let Some(first) = outcome.failures.first() {
+    if let Some(first) = outcome.failures.first()
+        && !interrupt::has_come()
+    {
         println!("\nshrinking seed {} for {} s:", first.seed, SHRINKING.as_secs());
-        let began = Instant::now();
-        let script = setting.script(first.seed);
-        if cases::smallest(script, &|_| began.elapsed() < SHRINKING, &|_| {}, setting.mode)?.is_none() {
+        if cases::shrink_briefly(setting.script(first.seed), &|_| {}, setting.mode)?.is_none() {
             println!("seed {} passes when it runs again; something may have killed its process", first.seed);
         }
     }

@@ -25,7 +25,8 @@ pub fn install_hook() {
     }));
 }
 
-/// The source location of the last panic of a run in this process.
-pub fn last_location() -> Option<String> {
-    LAST_IN_A_RUN.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
+/// Says where a run has last panicked, if one has since the last call.
+pub fn take_last() -> Option<String> {
+    let location = LAST_IN_A_RUN.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take()?;
+    Some(format!("the last panic was at {location}"))
 }

@@ -13,7 +13,7 @@ use cairn_sim::search::{Attempt, Search, Settings, Tally};
 use serde::Serialize;
 
 use super::child::Pool;
-use super::{JOBS_MAX, SHRINKING, Setting, cases, check_writable, cores, lock, write_json};
+use super::{JOBS_MAX, SHRINKING, Setting, cases, check_writable, cores, interrupt, lock, write_json};
 
 /// A search ends early once it has found so many different failures.
 const FAILURES_MAX: usize = 20;
@@ -80,12 +80,17 @@ struct Failure {
 /// A process could not be started, or a file not written.
 pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
     let from = options.from.unwrap_or_else(|| cairn_sys::wall_ms() % 1_000_000_000);
+    std::fs::create_dir_all(&options.out).map_err(|error| format!("make {}: {error}", options.out.display()))?;
     check_writable(&options.out.join(format!("case-{from}-1.json")))?;
     let settings = Settings { from, levels: setting.levels(), learns: !options.plain, aim: setting.mode.aim };
     let (began, search) = (Instant::now(), Mutex::new(Search::new(settings)));
-    let (outcome, progress) = (Mutex::new(Outcome { from, ..Outcome::default() }), Progress::new(options.span));
+    let (outcome, progress) = (Mutex::new(Outcome { from, ..Outcome::default() }), Progress::new());
 
-    let goes_on = |_: &Search| began.elapsed() < options.span && lock(&outcome).failures.len() < FAILURES_MAX;
+    interrupt::watch();
+    let goes_on = |search: &Search| {
+        let has_time = began.elapsed() < options.span || search.tallies().iter().all(|tally| tally.runs == 0);
+        has_time && !interrupt::has_come() && lock(&outcome).failures.len() < FAILURES_MAX
+    };
     drive(&search, &Pool::new(setting.mode), options.jobs, &goes_on, &|attempt, done| {
         let tallies = lock(&search).tallies();
         let outcome = &mut *lock(&outcome);
@@ -93,7 +98,8 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
             progress.clear();
             println!("{}\nreproduce with: {}", failure.found.1.text, setting.command("run", &failure.case));
         }
-        progress.show(&tallies, outcome.failures.len());
+        let left = options.span.saturating_sub(began.elapsed());
+        progress.show(&tallies, outcome.failures.len(), &format!("{} s", left.as_secs()));
         Ok(())
     })?;
     progress.clear();
@@ -104,11 +110,17 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
         write_json(path, outcome)?;
     }
     outcome.print();
-    if let Some(Failure { case, found: (script, _), .. }) = outcome.failures.first() {
+    let Some(Failure { case, found: (script, _), .. }) = outcome.failures.first() else {
+        return Ok(if interrupt::has_come() { interrupt::STATUS } else { 0 });
+    };
+    if !interrupt::has_come() {
+        let out = case.with_file_name(format!("{}-small.json", case.file_stem().unwrap_or_default().display()));
         println!("\nshrinking {} for up to {} s:", case.display(), SHRINKING.as_secs());
-        let began = Instant::now();
-        match cases::smallest(script.clone(), &|_| began.elapsed() < SHRINKING, &|_| {}, setting.mode)? {
-            Some((small, _)) => write_json(case, &small)?,
+        match cases::shrink_briefly(script.clone(), &|small| drop(write_json(&out, small)), setting.mode)? {
+            Some((small, _)) => {
+                write_json(&out, &small)?;
+                println!("reproduce with: {}", setting.command("run", &out));
+            }
             None => println!("it passes when it runs again; something may have killed its process"),
         }
     }
@@ -132,6 +144,9 @@ pub fn drive(
     });
     let each = |attempt: Attempt| {
         let done = pool.run(&attempt.job)?;
+        if interrupt::has_come() {
+            return Ok(());
+        }
         lock(search).learn(&attempt, &done);
         on_done(attempt, done)
     };
@@ -175,20 +190,17 @@ impl Outcome {
 }
 
 /// A progress line: redrawn in place on a terminal, otherwise printed once a minute.
-struct Progress {
-    began: Instant,
-    span: Duration,
+pub(super) struct Progress {
     on_terminal: bool,
     shown: Mutex<Instant>,
 }
 
 impl Progress {
-    fn new(span: Duration) -> Self {
-        let began = Instant::now();
-        Self { began, span, on_terminal: std::io::stderr().is_terminal(), shown: Mutex::new(began) }
+    pub(super) fn new() -> Self {
+        Self { on_terminal: std::io::stderr().is_terminal(), shown: Mutex::new(Instant::now()) }
     }
 
-    fn show(&self, tallies: &[Tally], failures: usize) {
+    pub(super) fn show(&self, tallies: &[Tally], failures: usize, left: &str) {
         let shown = &mut *lock(&self.shown);
         if shown.elapsed() < Duration::from_millis(if self.on_terminal { 200 } else { 60_000 }) {
             return;
@@ -203,12 +215,11 @@ impl Progress {
             ));
         }
         let features: u64 = tallies.iter().map(|tally| tally.features).sum();
-        let left = self.span.saturating_sub(self.began.elapsed()).as_secs();
         let (begin, end) = if self.on_terminal { ("\r", "\x1b[K") } else { ("", "\n") };
-        eprint!("{begin}runs: {}; {features} features; {failures} failures; {left} s left{end}", runs.join(", "));
+        eprint!("{begin}runs: {}; {features} features; {failures} failures; {left} left{end}", runs.join(", "));
     }
 
-    fn clear(&self) {
+    pub(super) fn clear(&self) {
         if self.on_terminal {
             eprint!("\r\x1b[K");
         }

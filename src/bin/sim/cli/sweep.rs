@@ -12,7 +12,7 @@ use cairn_sim::run::script::Level;
 use serde::Serialize;
 
 use super::child::Pool;
-use super::{Setting, in_parallel, lock};
+use super::{Setting, in_parallel, interrupt, lock};
 
 /// The exit status when all seeds passed, but `--all-marks` was given and a mark was never hit.
 pub const MARK_MISSED: i32 = 14;
@@ -95,7 +95,11 @@ impl Outcome {
 
     /// The exit status.
     pub fn code(&self, all_marks: bool) -> i32 {
-        if self.code == 0 && all_marks && !self.missing().is_empty() { MARK_MISSED } else { self.code }
+        match self.code {
+            0 if interrupt::has_come() => interrupt::STATUS,
+            0 if all_marks && !self.missing().is_empty() => MARK_MISSED,
+            code => code,
+        }
     }
 }
 
@@ -108,8 +112,12 @@ pub fn run(from: u64, count: u64, jobs: usize, setting: Setting) -> Result<Outco
     let marks = MARKS.iter().map(|name| ((*name).to_owned(), 0)).collect();
     let outcome = Mutex::new(Outcome { from, marks, ..Outcome::default() });
     let progress = Progress { began, count, on_terminal: std::io::stderr().is_terminal(), shown: Mutex::new(began) };
-    let ran = in_parallel(jobs as u64, from..from + count, |seed| {
+    let seeds = (from..from + count).take_while(|_| !interrupt::has_come());
+    let ran = in_parallel(jobs as u64, seeds, |seed| {
         let done = pool.run(&Job::of(setting.script(seed)))?;
+        if interrupt::has_come() {
+            return Ok(());
+        }
         let mut outcome = lock(&outcome);
         if done.symptom.is_some() {
             progress.clear();

@@ -13,6 +13,7 @@ mod table;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use serde::Serialize;
 
 use self::sample::Mutant;
 use super::child::Pool;
+use super::search::Progress;
 use super::{JOBS_MAX, Setting, cores, in_parallel, lock, search, write_json};
 
 /// At the cheaper levels, a mutant gets so many tries for each one with whole nodes.
@@ -137,7 +139,11 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
         search.tallies().iter().map(|tally| tally.cpu_seconds).sum::<f64>() < f64::from(options.cpu_seconds)
     };
     eprintln!("searching without a mutant for {} CPU seconds", options.cpu_seconds);
+    let progress = Progress::new();
     search::drive(&search, &Pool::of(&simulator, setting.mode), options.jobs, &goes_on, &|attempt, done| {
+        let (tallies, failures) = (lock(&search).tallies(), lock(&failing).len());
+        let left = f64::from(options.cpu_seconds) - tallies.iter().map(|tally| tally.cpu_seconds).sum::<f64>();
+        progress.show(&tallies, failures, &format!("{:.0} CPU seconds", left.max(0.0)));
         if done.symptom.is_none() {
             note_decisions(&mut lock(&deciding), attempt.job.script, &done, options.tries as usize);
             return Ok(());
@@ -149,11 +155,13 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
         Ok(())
     })?;
 
+    progress.clear();
     eprintln!("now each mutant gets the runs in which it decides");
+    let (count, tried) = (mutants.len(), AtomicUsize::new(0));
     let mut fates = in_parallel(options.jobs, mutants.into_iter(), |mutant| {
         let runs = lock(&deciding).remove(&mutant.name).unwrap_or_default();
         let fate = try_mutant(mutant, &runs, &simulator)?;
-        eprintln!("{}", table::progress(&fate));
+        eprintln!("{} of {count}: {}", tried.fetch_add(1, Ordering::Relaxed) + 1, table::progress(&fate));
         Ok(fate)
     })?;
     fates.sort_by(|a, b| (&a.mutant.site.file, a.mutant.site.line).cmp(&(&b.mutant.site.file, b.mutant.site.line)));

@@ -18,7 +18,9 @@ fn outcome(fate: &Fate) -> String {
 
 /// The line for a mutant that has just been tried.
 pub(super) fn progress(fate: &Fate) -> String {
-    format!("{} {}:{}: {}", fate.mutant.name, fate.mutant.site.file, fate.mutant.site.line, outcome(fate))
+    let (name, site) = (&fate.mutant.name, &fate.mutant.site);
+    let survives = if fate.noticed.is_none() { "survives: it " } else { "" };
+    format!("{name}, {} at {}:{}: {survives}{}", site.kind.title(), site.file, site.line, outcome(fate))
 }
 
 fn print_row(title: &str, fates: &[&Fate]) {
