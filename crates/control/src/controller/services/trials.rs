@@ -47,9 +47,9 @@ impl ServiceView<'_> {
         !seen.is_newest && !seen.instance.actor_nodes.is_empty() && seen.instance.version > self.job.good_version
     }
 
-    /// Whether an instance has actors, and its version was rolled back.
+    /// Whether an instance has actors, and its version was rolled back. A change of the count may have followed that version.
     pub(super) fn is_rejected(&self, seen: &Seen) -> bool {
-        self.is_untried(seen) && seen.instance.version == self.job.gone_back_from
+        self.is_untried(seen) && seen.instance.version <= self.job.gone_back_from
     }
 
     /// Whether `old` must stay, because its successor is untried.

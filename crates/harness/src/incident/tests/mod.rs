@@ -102,6 +102,11 @@ fn no_sound_instance_is_stopped_while_another_place_is_in_doubt() {
 }
 
 #[test]
+fn a_drain_does_not_prefer_a_rejected_instance_whose_service_was_scaled() {
+    replay("Actors Ample Steady PutHanging Resume Crash QueueTask ScaleDown Restart DrainWithVolumes");
+}
+
+#[test]
 fn an_old_canary_gets_a_new_deadline_for_its_next_trial() {
     replay("Actors Scarce AwaitingPromotion Drain GoodKey");
     replay("Actors Scarce AwaitingPromotion Crash Restart");
