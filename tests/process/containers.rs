@@ -229,7 +229,9 @@ fn check_kills(harbour: &Harbour, root: &Holder, namespace: &str) {
         .shell(&format!("pkill -KILL -f '[s]him {}/.*/tasks/{token}$'", harbour.cluster.dir.path().display()));
     until("the container dies with its shim", || processes(&format!("MARK={mark}")).is_empty());
     harbour.cluster.server.signal("-CONT");
-    until("its upper layer goes", || harbour.cluster.shell("find . -maxdepth 4 -name scratch").is_empty());
+    // `find` fails if the node removes a directory meanwhile.
+    let upper_layers = "find . -maxdepth 4 -name scratch || echo 'the search was disturbed'";
+    until("its upper layer goes", || harbour.cluster.shell(upper_layers).is_empty());
     assert_eq!(leftovers(), before);
 }
 
