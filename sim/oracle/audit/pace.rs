@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
-use cairn_model::proto::v1::{Instance, Job, JobSpec, Task, Update};
+use cairn_model::proto::v1::{Instance, Job, JobSpec, Task, Update, Volume};
 use cairn_state::task;
 
 use super::{GAP_MAX, Orders, SOON, Scene};
@@ -38,6 +38,8 @@ struct Sound {
     token: u64,
     place: u32,
     version: u64,
+    /// The volumes that it owns or borrows.
+    volumes: Vec<Volume>,
 }
 
 /// A service now.
@@ -83,7 +85,9 @@ impl<'a> Service<'a> {
             let is_exempt = self.is_draining(attempt.worker) || task.options.iter().any(|it| it.guest.is_some());
             if is_serving(task, instance) && !is_exempt && self.has_answered_until_stopped(attempt.token) {
                 let (place, version) = (instance.place, instance.version);
-                sound.push(Sound { task: task.id, token: attempt.token, place, version });
+                let is_used = |volume: &&Volume| volume.attempt == attempt.token || volume.borrowers.contains(&task.id);
+                let volumes = self.scene.volumes.iter().filter(is_used).cloned().collect();
+                sound.push(Sound { task: task.id, token: attempt.token, place, version, volumes });
             }
         }
         Pace {
@@ -152,16 +156,19 @@ impl<'a> Service<'a> {
             .scene
             .place(attempt.worker)
             .is_some_and(|place| !self.scene.truth.disturbances.since(from).iter().any(|scope| scope.touches(place)));
-        // A user's order, such as a move, stops all instances that share the volume.
-        let is_ordered = row.options.as_ref().is_some_and(|options| !options.volumes.is_empty())
-            && self.scene.volumes.iter().any(|volume| volume.home == attempt.worker && !volume.orders.is_empty());
         is_reachable
-            && !is_ordered
+            && !old.volumes.iter().any(|volume| self.has_had_order(volume))
             && !self.scene.truth.oracles.get::<Orders>().stopped.contains(&row.id)
             && row.preempted_by == 0
             && row.instance.as_ref().is_some_and(|instance| !instance.silent && !instance.restart_wanted)
             && !self.is_draining(attempt.worker)
             && self.has_answered_until_stopped(old.token)
+    }
+
+    /// A user's order, such as a move, stops all instances that share the volume. It may begin and end between two audits.
+    fn has_had_order(&self, before: &Volume) -> bool {
+        let Some(now) = self.scene.volumes.iter().find(|volume| volume.name == before.name) else { return false };
+        !now.orders.is_empty() || now.finished != before.finished || now.home != before.home
     }
 
     /// `old` has just been retired. `job` is its job as of the audit before.
