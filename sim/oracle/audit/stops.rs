@@ -226,6 +226,7 @@ fn has_cause(scene: &Scene<'_>, task: &Task, instance: &Instance, process: &Proc
     // An instance may wait for its turn in a restart, a drain or a move. Every other cause must be recent.
     let worker = task::current(task).and_then(|attempt| scene.workers.iter().find(|it| it.id == attempt.worker));
     let may_have_waited = instance.restart_wanted
+        || task.id <= job.restart_up_to
         || worker.is_some_and(|worker| worker.drain_wanted)
         || scene.volumes.iter().any(|volume| !volume.orders.is_empty());
     let since = if may_have_waited { process.launched } else { process.stop_ordered.unwrap_or(scene.now) };
