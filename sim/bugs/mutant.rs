@@ -55,7 +55,7 @@ impl Mutant {
         self.may_show_in(&plan.to_string())
     }
 
-    /// The same for the text of a plan, or of a whole script.
+    /// Whether a run can show the bug, given the text of its plan or of its whole script.
     pub fn may_show_in(&self, text: &str) -> bool {
         self.look_in.is_empty() || self.look_in.iter().any(|part| text.contains(part))
     }

@@ -10,21 +10,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use cairn_harness::{Machines, News, Observer, Step, Trust, World};
-use cairn_model::consensus::Status;
 use cairn_model::entry::{Body, Entry, Outcome};
-use cairn_model::ids::{Index, NodeId, TaskId, Token};
+use cairn_model::ids::{NodeId, TaskId, Token};
 use cairn_model::proto::v1::{Resources, Task};
 use cairn_state::{service, task};
 use madsim::runtime::Runtime;
 use madsim::time::TimeHandle;
-use raft::eraftpb::Message;
 
 use crate::bugs::known;
 use crate::cluster::disturbances::{Disturbances, Scope};
 use crate::host::network::HostId;
 use crate::oracle::attempts::Ledger;
 use crate::oracle::audit::{Audit, Machine, Truth};
-use crate::oracle::{Applied, Disks, Oracles};
+use crate::oracle::{Applied, HeldBy, Oracles};
 use crate::plan::Plan;
 use crate::record::trace::Trace;
 use crate::record::{cost, mark, reach};
@@ -180,7 +178,7 @@ impl Observer for Judge {
             let applied = Applied { member: SERVER, entry, outcome, at: advance_to(now_ms), servers: &[SERVER.0] };
             cost::of("oracles of what is applied", || {
                 for oracle in self.oracles.borrow_mut().each_mut() {
-                    oracle.on_applied(&applied, &mut NoDisks, &self.ledger.violations);
+                    oracle.on_applied(&applied, &mut HeldBy(&[]), &self.ledger.violations);
                 }
             });
             self.stop_if_violated();
@@ -223,26 +221,5 @@ impl Observer for Judge {
         };
         cost::of("audit", || self.audit.borrow_mut().run(&truth, &world.cluster.reader()));
         self.stop_if_violated();
-    }
-}
-
-/// The harness has no log on a disk.
-struct NoDisks;
-
-impl Disks for NoDisks {
-    fn broken(&mut self, _: &Message) -> Option<String> {
-        None
-    }
-
-    fn commit(&mut self, _: NodeId, _: Index) -> Option<Index> {
-        None
-    }
-
-    fn last(&mut self, _: NodeId, _: Index) -> Option<Index> {
-        None
-    }
-
-    fn holds(&mut self, _: NodeId, _: &Status) -> bool {
-        true
     }
 }

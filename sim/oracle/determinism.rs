@@ -9,7 +9,7 @@ pub fn differing(seeds: std::ops::Range<u64>, mode: Mode) -> Vec<(u64, [(u64, u6
     differing_by(seeds, |seed| run_seed(Seed(seed), mode).trace)
 }
 
-/// The same for any way to run a seed, which returns its trace.
+/// The seeds whose two runs differ. `trace` runs a seed, and returns its trace.
 pub fn differing_by(seeds: std::ops::Range<u64>, trace: impl Fn(u64) -> (u64, u64)) -> Vec<(u64, [(u64, u64); 2])> {
     let first: Vec<(u64, (u64, u64))> = seeds.map(|seed| (seed, trace(seed))).collect();
     let pairs = first.into_iter().rev().map(|(seed, first)| (seed, [first, trace(seed)]));

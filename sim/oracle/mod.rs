@@ -286,11 +286,9 @@ impl Violations {
     }
 }
 
-/// Test disks on which only the listed members hold the log.
-#[cfg(test)]
+/// Stands in for disks where a run has none: only the listed members hold the log.
 pub(crate) struct HeldBy<'a>(pub(crate) &'a [u64]);
 
-#[cfg(test)]
 impl Disks for HeldBy<'_> {
     fn broken(&mut self, _: &Message) -> Option<String> {
         None

@@ -226,12 +226,13 @@ impl Machines {
             self.migrations.extend(release.map(|release| release.number));
         }
         let disconnect_ms = task::disconnect(task).as_millis() as u64;
+        let has_templates = task.options.as_ref().is_some_and(|options| !options.templates.is_empty());
         let process = Process {
             worker: turn.worker,
             task: task.id,
             release,
             place: task.instance.as_ref().filter(|_| task.job == NAME).map(|it| it.place),
-            config: task.options.as_ref().filter(|it| !it.templates.is_empty()).map(|_| self.config),
+            config: has_templates.then_some(self.config),
             is_killed: false,
             started_ms: turn.now_ms,
             lease_ms: if service::lasts(task) { None } else { Some(LEASE_MS.saturating_add(disconnect_ms)) },

@@ -33,7 +33,7 @@ pub const WORD: &str = "child";
 /// The child's main loop: reads jobs from stdin and writes results to stdout.
 ///
 /// # Errors
-/// The parent has sent a malformed job.
+/// The parent has sent a malformed job, or a result cannot be written.
 pub fn serve(mode: Mode) -> Result<(), String> {
     // A mutant may allocate in an endless loop. The limit may be lower already.
     if mode.mutant.is_some() {
@@ -51,8 +51,11 @@ pub fn serve(mode: Mode) -> Result<(), String> {
         if let (Some(last), Some(_)) = (panics::take_last(), &done.symptom) {
             done.text = format!("{}\n{last}", done.text);
         }
-        if writeln!(io::stdout(), "{}", done.encode()).is_err() {
-            break; // the parent is gone
+        match writeln!(io::stdout(), "{}", done.encode()) {
+            Ok(()) => {}
+            // The parent is gone.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
+            Err(error) => return Err(format!("write the result of a run: {error}")),
         }
     }
     Ok(())

@@ -52,7 +52,7 @@ struct Cli {
     /// How much of the product runs: the consensus core, the control plane without Raft, or whole nodes [default: nodes; a search has all]
     #[arg(long, global = true, value_parser = PossibleValuesParser::new(Level::ALL.map(Level::name)).map(level_of))]
     level: Option<Level>,
-    /// The same as --level core
+    /// An older name of --level core
     #[arg(long, global = true, conflicts_with = "level")]
     model: bool,
     #[command(subcommand)]
