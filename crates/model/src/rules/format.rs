@@ -106,6 +106,8 @@ pub const LINKED_FAILURES: u32 = 10;
 pub const OWN_DISKS: u32 = 10;
 /// The first format in which a run that is refused stops no waiting run of an older version.
 pub const CLEAN_REFUSALS: u32 = 10;
+/// The first format in which an update's deadline starts again when a preparation is discarded.
+pub const DISCARDED_PREPARATIONS: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

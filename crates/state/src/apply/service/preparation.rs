@@ -7,6 +7,7 @@ use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
 use cairn_model::limits::TASK_RETRIES_MAX;
 use cairn_model::proto::v1::{Job, Preparation, Task, TaskOptions, TaskSpec};
+use cairn_model::rules::format;
 
 use crate::apply::{Apply, event, job, save, task};
 use crate::rows;
@@ -45,7 +46,16 @@ pub(super) fn discard(apply: &mut Apply<'_>, name: &str, id: TaskId) -> Result<(
     let Some(mut job) = rows::job::find(&apply.rows, name)?.filter(|job| job.preparations.contains(&id.0)) else {
         return Ok(());
     };
-    let is_ended = rows::task::find(&apply.rows, id)?.as_ref().is_none_or(rows::task::is_ended);
+    let found = rows::task::find(&apply.rows, id)?;
+    let is_ended = found.as_ref().is_none_or(rows::task::is_ended);
+    // The update's deadline has rested during the preparation. It would be overdue at once if a worker's fault ended that.
+    let has_run = found.is_some_and(|task| !task.attempts.is_empty() && !task.stop_wanted);
+    if has_run
+        && apply.has(format::DISCARDED_PREPARATIONS)
+        && let Some(rollout) = &mut job.rollout
+    {
+        rollout.progress_ms = apply.head.cluster_time_ms;
+    }
     job.preparations.retain(|other| *other != id.0 || !is_ended);
     job.changes += 1;
     save::job(apply, &job)?;
