@@ -209,11 +209,14 @@ impl<'a> Decision<'a> {
                 rebalance::choose(view, &mut self.change)?;
             }
         }
-        // Those that serve nothing go first, and then those that may yet fail, the youngest first.
+        // Those that serve nothing go first, and then those that may yet fail: the newest untried version, and then
+        // the youngest attempt.
         moves.sort_by_key(|one| {
-            let is_on_trial = one.old.is_healthy() && (!view.is_proven(one.old) || view.is_untried(one.old));
+            let is_untried = one.old.is_healthy() && view.is_untried(one.old);
+            let is_on_trial = is_untried || one.old.is_healthy() && !view.is_proven(one.old);
             let youth = task::current(&one.old.task).filter(|_| is_on_trial).map(|it| (it.started_ms, it.token));
-            (one.old.is_healthy(), one.stuck.is_none(), std::cmp::Reverse(youth), !one.old.must_leave())
+            let doubt = std::cmp::Reverse((is_untried.then_some(one.old.instance.version), youth));
+            (one.old.is_healthy(), one.stuck.is_none(), doubt, !one.old.must_leave())
         });
         moves.iter().try_for_each(|one| self.replace(one, &mut room, &mut progress))?;
         self.retire_surplus(is_complete && !awaits_promotion, progress.lacks_room || view.is_crowded(&mut room)?)

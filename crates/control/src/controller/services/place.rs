@@ -220,6 +220,8 @@ impl<'a> Decision<'a> {
             }
         }
         match state {
+            // It stays while the newest version is held back, and no other place may count on it.
+            Place::Serving { kept } if view.is_untried(kept) => progress.unproven += 1,
             Place::Serving { .. } => {}
             Place::Proving { kept, old } => {
                 self.is_due(view.proven_at(kept));

@@ -94,6 +94,8 @@ fn no_sound_instance_is_stopped_while_another_place_is_in_doubt() {
     replay("Actors Scarce Paused Resume PutHanging");
     replay("Actors Ample RollingBack PutHanging DrainWithVolumes Pause Promote PutHanging");
     replay("Actors Ample AwaitingPromotion PutHanging DrainWithVolumes Resume PowerOff PowerOff Revert BadKey");
+    replay("Actors Scarce Steady PutHanging GoodKey Pause PutHanging");
+    replay("Actors Scarce Paused Resume PutHanging PowerOn Pause PutHanging UrgentTask");
     replay("FixedPort Ample AwaitingPromotion BadKey Crash PutHanging BadKey");
     replay("Plain Scarce Paused Resume PutHanging QueueTask Pause Revert");
     replay("Volumes Ample Rolling PutHanging Crash QueueTask Revert");
