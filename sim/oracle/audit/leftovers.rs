@@ -89,7 +89,8 @@ fn leases(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {
 fn awaits_workflow(scene: &Scene<'_>, name: &str) -> Result<bool, Fault> {
     for step in job::get(scene.rows, name)?.runs.iter().flat_map(|run| &run.steps) {
         if let Some((workflow, id)) = step.workflow_run.split_once('/')
-            && workflow::find(scene.rows, workflow, id)?.is_some_and(|run| run.state() == RunState::Running)
+            && workflow::find(scene.rows, workflow, id)?
+                .is_some_and(|run| matches!(run.state(), RunState::Running | RunState::Stuck))
         {
             return Ok(true);
         }

@@ -178,15 +178,19 @@ impl<'a> Service<'a> {
         if !is_update || is_abandoned {
             return;
         }
+        let stop_ordered = self.scene.process(old.token).and_then(|process| process.stop_ordered);
         let min_healthy = self.update.min_healthy_ms.map_or(MIN_HEALTHY, Duration::from_millis);
         let mut answered = Vec::new();
         for (task, instance) in self.instances.iter().filter(|(_, instance)| instance.place == old.place) {
-            let since = task::current(task).and_then(|attempt| self.scene.process(attempt.token)?.answered);
-            if instance.version == job.version && instance.healthy {
-                answered.extend(since.map(|since| self.scene.now - since));
-            } else {
+            let Some(process) = task::current(task).and_then(|attempt| self.scene.process(attempt.token)) else {
+                return;
+            };
+            // An instance that cannot run beside its successor stops first. Both may happen between two audits.
+            let has_stopped_first = stop_ordered.is_some_and(|at| at <= process.launched);
+            if has_stopped_first || instance.version != job.version || !instance.healthy {
                 return;
             }
+            answered.extend(process.answered.map(|since| self.scene.now - since));
         }
         // The leader's clock may be a fifth fast.
         if answered.iter().max().is_some_and(|longest| *longest < min_healthy.mul_f64(0.8)) {

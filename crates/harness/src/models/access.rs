@@ -63,8 +63,13 @@ impl Access {
             }
             _ => false,
         };
+        // A session stores its reply even if the command changes nothing, as the deletion of an empty range does.
+        let has_changed = match done.kind {
+            Kind::DeleteRange(_) | Kind::Txn(_) => done.head.revision != before.revision,
+            _ => done.head.rows_digest != before.rows_digest,
+        };
         let is_allowed = match done.user {
-            _ if !before.auth_enabled || done.head.rows_digest == before.rows_digest => true,
+            _ if !before.auth_enabled || !has_changed => true,
             STRANGER => needs_no_permission(done.kind),
             DEPLOYER if !self.has_more => subject(done.kind).is_none_or(|name| namespace::of(&name) == "team"),
             _ => true,
