@@ -229,7 +229,10 @@ impl Blocks {
 
     fn read_file(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let there = (out.len() as u64).min(self.len.saturating_sub(offset)) as usize;
-        self.file.read(offset, &mut out[..there])?;
+        // A backend may refuse even an empty read beyond its end.
+        if there > 0 {
+            self.file.read(offset, &mut out[..there])?;
+        }
         out[there..].fill(0);
         Ok(())
     }
