@@ -391,6 +391,7 @@ impl Cluster {
             host: member.host.id,
             is_removed: member.is_removed(),
             off_for: member.host.off_for(),
+            network_failed_at: member.host.overlay().and_then(|overlay| overlay.kernel().failed_at),
             resources: cairn_model::io::Launcher::resources(&*member.host.launcher),
             copies: Some(member.host.launcher.copies()),
         };

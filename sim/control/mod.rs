@@ -137,7 +137,15 @@ impl Judge {
     fn machines(&self, machines: &Machines, now: Duration) -> Vec<Machine> {
         let machine = |id: u64, off_for, resources| {
             let (host, copies) = (id as HostId, None);
-            Machine { id: Some(NodeId(id)), host, is_removed: false, off_for, resources, copies }
+            Machine {
+                id: Some(NodeId(id)),
+                host,
+                is_removed: false,
+                off_for,
+                network_failed_at: None,
+                resources,
+                copies,
+            }
         };
         let mut all = vec![machine(SERVER.0, None, Resources::default())];
         let mut off_since = self.off_since.borrow_mut();

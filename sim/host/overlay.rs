@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
 
 use cairn_model::ids::Token;
 use cairn_model::io::{Overlay, RngStream, Shortfall, Topology};
 use cairn_model::proto::v1::Interface;
+use madsim::time::TimeHandle;
 
 /// How many of 1,000 reconciliations begin a streak of failures.
 const FAILS_PERMILLE: u64 = 60;
@@ -22,6 +24,8 @@ pub(crate) struct Kernel {
     /// Draws the failures; `None` once faults have ended.
     pub(crate) faults: Option<RngStream>,
     failures_left: u64,
+    /// When a reconciliation has last failed, in simulation time.
+    pub(crate) failed_at: Option<Duration>,
 }
 
 impl SimOverlay {
@@ -31,6 +35,7 @@ impl SimOverlay {
             taps: BTreeMap::new(),
             faults: Some(rng),
             failures_left: 0,
+            failed_at: None,
         }))
     }
 
@@ -54,11 +59,12 @@ impl SimOverlay {
 
 impl Overlay for SimOverlay {
     fn reconcile(&self, wanted: &Topology) -> io::Result<Shortfall> {
-        let Kernel { topology, taps, faults, failures_left } = &mut *self.kernel();
+        let Kernel { topology, taps, faults, failures_left, failed_at } = &mut *self.kernel();
         taps.retain(|_, tap| wanted.guests.iter().any(|guest| guest.interface == *tap));
         if let Some(rng) = faults {
             *failures_left = if rng.chance(FAILS_PERMILLE) { rng.range(1, 5) } else { failures_left.saturating_sub(1) };
             if *failures_left > 0 {
+                *failed_at = Some(TimeHandle::current().elapsed());
                 return Err(io::Error::other("no buffer space available"));
             }
         }

@@ -152,11 +152,12 @@ impl<'a> Service<'a> {
         let Some(attempt) = row.attempts.last().filter(|attempt| attempt.token == old.token) else { return false };
         // A stand-in starts for an instance whose worker has been silent, even if that has ended since the last audit.
         let from = self.scene.now.saturating_sub(SOON);
-        let is_reachable = self
-            .scene
-            .place(attempt.worker)
-            .is_some_and(|place| !self.scene.truth.disturbances.since(from).iter().any(|scope| scope.touches(place)));
+        let Some(place) = self.scene.place(attempt.worker) else { return false };
+        let is_reachable = !self.scene.truth.disturbances.since(from).iter().any(|scope| scope.touches(place));
+        let has_lost_network = row.options.as_ref().is_some_and(|options| options.network.is_some())
+            && self.scene.truth.machines[place].network_failed_at.is_some_and(|at| at >= from);
         is_reachable
+            && !has_lost_network
             && !old.volumes.iter().any(|volume| self.has_had_order(volume))
             && !self.scene.truth.oracles.get::<Orders>().stopped.contains(&row.id)
             && row.preempted_by == 0

@@ -40,6 +40,8 @@ pub(crate) struct Machine {
     pub(crate) is_removed: bool,
     /// `None` while its node runs.
     pub(crate) off_for: Option<Duration>,
+    /// When its kernel has last refused to set its private networks up.
+    pub(crate) network_failed_at: Option<Duration>,
     pub(crate) resources: Resources,
     /// The copies of volumes on its disk; `None` if that is not simulated.
     pub(crate) copies: Option<Vec<VolumeCopy>>,
