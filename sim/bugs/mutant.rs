@@ -8,8 +8,8 @@ use std::sync::Mutex;
 
 use serde::Deserialize;
 
-use crate::plan::Plan;
 use crate::plan::fault::Class;
+use crate::plan::{Plan, aim};
 
 /// Whether this simulator was built from the copy, in which this constant is replaced.
 pub const PLANTED: bool = false;
@@ -25,7 +25,8 @@ pub struct Mutant {
     /// A harmless change: no oracle may notice it.
     #[serde(default)]
     pub control: bool,
-    /// Only seeds whose printed [plan](Plan) has one of these texts are run; the others are taken to notice nothing. Empty: all run.
+    /// The names of [stored plans](aim), which then run under each seed. Or texts, and only seeds whose printed
+    /// [plan](Plan) has one of them run; the others are taken to notice nothing. Empty: all seeds run.
     #[serde(default)]
     pub look_in: Vec<String>,
     /// The changes of the sources.
@@ -58,6 +59,12 @@ impl Mutant {
     /// Whether a run can show the bug, given the text of its plan or of its whole script.
     pub fn may_show_in(&self, text: &str) -> bool {
         self.look_in.is_empty() || self.look_in.iter().any(|part| text.contains(part))
+    }
+
+    /// The stored plan that runs under a seed, if the bug needs one.
+    pub fn stored_plan(&self, seed: u64) -> Option<&'static str> {
+        let names = Vec::from_iter(aim::names().filter(|name| self.look_in.iter().any(|part| part == name)));
+        names.get(seed.checked_rem(names.len() as u64)? as usize).copied()
     }
 
     /// Whether these files have all its edits.

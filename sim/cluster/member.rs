@@ -85,7 +85,7 @@ impl Member {
 
     /// Its current address.
     pub fn address(&self) -> Address {
-        // An aim may add a move to those that were drawn. Clients know no address beyond these.
+        // A case may have more moves than a seed draws. Clients know no address beyond these.
         self.host.address(self.moves.load(Ordering::Relaxed).min(MOVES_MAX))
     }
 

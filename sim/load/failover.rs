@@ -150,7 +150,7 @@ fn program(millis: &str) -> TaskSpec {
     TaskSpec { command: ["sim", millis, "0"].map(String::from).into(), ..TaskSpec::default() }
 }
 
-/// The callers of a run that has the aim `one-machine-fails`.
+/// The callers of a plan in which one machine fails.
 #[derive(Default)]
 pub struct Failover {
     callers: Mutex<Option<(Arc<Callers>, NodeHandle)>>,

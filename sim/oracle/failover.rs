@@ -1,7 +1,7 @@
 //! Oracle: the time to recover from a single fault, as `docs/reference/failover.md` promises it. A member that does
 //! not lead causes no election, and load and latency alone cause neither an election nor a suspicion.
 //!
-//! It judges only runs with the aim `one-machine-fails`, whose callers are in `load/failover`.
+//! It judges only the plans of `plan/one_machine`, whose callers are in `load/failover`.
 
 use std::time::Duration;
 

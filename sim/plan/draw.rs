@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cairn_model::history::History;
-use cairn_model::io::RngStream;
+use cairn_model::io::{Rng, RngStream};
 use cairn_model::limits::{CLOCK_DRIFT_PPM_MAX, FREE_SPACE_FLOOR, SNAPSHOT_CHUNK_BYTES};
 use cairn_raft::core::Flow;
 use cairn_simdisk::{Damage, DiskOp, Files, PowerCut};
@@ -149,6 +149,10 @@ const KINDS: &[Kind] = &[
     },
     |d| Fault::TransferInJoint { to: d.place() },
     |d| Fault::Tidy { node: d.place() },
+    |d| Fault::Far { delay: Duration::from_millis(d.rng.range(2, 160)), span: d.span() },
+    |d| Fault::Crowded { these: d.places(), span: d.span() },
+    |d| Fault::PauseLeader { span: d.span() },
+    |d| Fault::Echo { node: d.place(), span: d.span(), down: Duration::from_millis(d.rng.range(300, 1_500)) },
 ];
 
 /// Kinds of faults for worker-only nodes. `Draw::place` picks a worker, and [`Draw::other`] a member.
@@ -333,16 +337,11 @@ fn bound(faults: &mut Vec<(Duration, Fault)>, places: usize, admits: impl Fn(&Fa
 
 /// Draws the key quota or the history retention.
 pub(super) fn keeping(rng: &mut RngStream, plan: &mut Plan) {
-    // Live data must fit the quota: about 2,000 bytes per stock row, about 50 per other key, and a few hundred per
-    // lease holder. Staged faults leave keys of their own.
-    let is_staged = |(_, fault): &&(Duration, Fault)| {
-        matches!(fault, Fault::Diverge { .. } | Fault::Unanswered { .. } | Fault::LateUse { .. })
-    };
     // The row of the one key that workflows set under a quota.
     const SHARED_KEY_BYTES: u64 = 64;
-    let staged = plan.faults.iter().filter(is_staged).count() as u64;
-    let lives =
-        |plan: &Plan| plan.stock * 2_100 + 600 + SHARED_KEY_BYTES + 300 * plan.lease_holders as u64 + 2_500 * staged;
+    // Live data must fit the quota: about 2,000 bytes per stock row, about 50 per other key, and a few hundred per
+    // lease holder.
+    let lives = |plan: &Plan| plan.stock * 2_100 + 600 + SHARED_KEY_BYTES + 300 * plan.lease_holders as u64;
     let most = *rng.pick(&[300, 1_000, 4_000]);
     match rng.range(0, 100) {
         // No quota with loud commands, whose values are large.
@@ -370,12 +369,9 @@ pub fn loud(rng: &mut RngStream, plan: &mut Plan) {
 /// Draws members that start on an older version and are upgraded, one by one or at once. Some are rolled back before
 /// the upgrade is complete.
 pub(super) fn upgrades(rng: &mut RngStream, plan: &mut Plan) {
-    // Upgrades must not interfere with the detection of a wrong disk. In `RemoveToLast` they must not change the
-    // leader: a leader that is being removed would be the only member to know of its removal.
-    let is_delicate =
-        |(_, fault): &(Duration, Fault)| matches!(fault, Fault::WrongDisk { .. } | Fault::RemoveToLast { .. });
-    // An aim that needs old members has already set them.
-    if plan.early || plan.old > 0 || plan.faults.iter().any(is_delicate) || !rng.chance(300) {
+    // Upgrades must not interfere with the detection of a wrong disk.
+    let is_delicate = |(_, fault): &(Duration, Fault)| matches!(fault, Fault::WrongDisk { .. });
+    if plan.early || plan.faults.iter().any(is_delicate) || !rng.chance(300) {
         return;
     }
     let all: Places = (1 << plan.nodes) - 1;
@@ -421,7 +417,7 @@ pub(super) fn upgrades(rng: &mut RngStream, plan: &mut Plan) {
             plan.faults.push((last + millis(rng.range(500, 5_000)), Fault::Remove { node, returns: true, cut: None }));
         }
     }
-    if plan.nodes >= 3 && plan.aim.is_none() && rng.chance(300) {
+    if plan.nodes >= 3 && rng.chance(200) {
         // An old member tries to join after all others are upgraded.
         let late = rng.range(1, plan.nodes as u64) as Place;
         plan.old |= 1 << late;
@@ -441,6 +437,28 @@ pub(super) fn users(rng: &mut RngStream, plan: &mut Plan) {
         plan.users = *rng.pick(&[1, 2, 3]);
         (plan.token, plan.keys) = (true, plan.keys.max(2));
     }
+}
+
+/// Switches each feature's load on in a few plans. Leaving most of them out finds more than having all in each plan.
+pub(super) fn features(rng: &Rng, plan: &mut Plan) {
+    let has = |name: &str, permille| rng.stream(&format!("plan/{name}")).chance(permille);
+    plan.one_endpoint = has("one endpoint", 150);
+    plan.has_long_leases = plan.lease_holders > 0 && has("long leases", 200);
+    plan.has_tuples = has("tuples", 120);
+    plan.has_executor = has("executor", 150);
+    plan.has_objects = has("objects", 120);
+    plan.has_actors = has("actors", 120);
+    if plan.submitters == 0 {
+        return;
+    }
+    plan.brief_permille = if has("brief tasks", 150) { 700 } else { 0 };
+    plan.has_vm = has("vm", 50);
+    plan.has_services = has("services", 80);
+    plan.has_packages = has("packages", if plan.has_services { 600 } else { 80 });
+    plan.has_workflows = has("workflows", 80);
+    plan.has_schedule = has("schedule", 50);
+    plan.has_placement = has("placement", 150);
+    plan.has_networks = has("networks", 120);
 }
 
 /// A team, and the revocation of workers' credentials.
@@ -501,7 +519,7 @@ pub(super) fn disk_sizes(rng: &mut RngStream, plan: &mut Plan) {
 /// In some plans, makes a few clients write values of up to a megabyte over links of 10 to 50 Mbit/s.
 pub(super) fn bulk(rng: &mut RngStream, plan: &mut Plan) {
     let is_misled = plan.faults.iter().any(|(_, fault)| matches!(fault, Fault::WrongDisk { .. }));
-    if is_misled || plan.aim.is_some() || plan.keys_quota.is_some() || plan.loud_permille > 0 || !rng.chance(100) {
+    if is_misled || plan.keys_quota.is_some() || plan.loud_permille > 0 || !rng.chance(40) {
         return;
     }
     let delay_max = Duration::from_millis(rng.range(2, 20));
@@ -524,6 +542,8 @@ pub(crate) fn is_optional(fault: &Fault) -> bool {
             | Fault::Stop { .. }
             | Fault::Storm { .. }
             | Fault::Pause { .. }
+            | Fault::PauseLeader { .. }
+            | Fault::Crowded { .. }
             | Fault::Slow { .. }
             | Fault::Blackout { gone: None, .. }
             | Fault::Cut { .. }

@@ -7,7 +7,7 @@ use std::fmt;
 use cairn_model::io::{Rng, RngStream};
 use serde::{Deserialize, Serialize};
 
-use super::{Plan, aim, limits};
+use super::{Plan, limits, one_machine};
 use crate::host::world::Seed;
 use crate::record::reach;
 
@@ -55,13 +55,13 @@ pub enum Extra {
     Sites,
     /// Good and bad versions of an application of actors.
     Deploys,
-    /// Callers that time their requests while one machine fails. It needs the faults of that aim.
+    /// Callers that time their requests while one machine fails. It needs a plan that was drawn for it.
     Failover,
     /// The members' wall clocks agree until a fault steps one, so that no timer may be early.
     SyncedClocks,
 }
 
-/// Each load with the label of its draw, its share of the seeds in thousandths, and the aim that always has it.
+/// Each load with the label of its draw, its share of the seeds in thousandths, and the stored plan that always has it.
 const EXTRAS: [(Extra, &str, u64, &str); 13] = [
     (Extra::Services, "services", 200, BACKUPS),
     (Extra::VolumeBackups, "has backups of volumes", 400, BACKUPS),
@@ -72,11 +72,12 @@ const EXTRAS: [(Extra, &str, u64, &str); 13] = [
     (Extra::Problems, "operator of problems", 300, ""),
     (Extra::ServerBackups, "has backups of servers", 100, BACKUPS),
     (Extra::Restore, "has a restore", 60, BACKUPS),
-    (Extra::Sites, "has sites", 20, "sites-and-certificates"),
-    (Extra::Deploys, "", 0, "actors-that-are-deployed"),
-    (Extra::Failover, "", 0, aim::one_machine::NAME),
-    (Extra::SyncedClocks, "", 0, "timers-through-outages-and-a-wrong-clock"),
+    (Extra::Sites, "has sites", 30, "sites-and-certificates"),
+    (Extra::Deploys, "has deploys", 50, "actors-that-are-deployed"),
+    (Extra::Failover, "", 0, one_machine::NAME),
+    (Extra::SyncedClocks, "has synced clocks", 150, "timers-through-outages-and-a-wrong-clock"),
 ];
+const NEED_SUBMITTERS: [Extra; 5] = [Extra::Services, Extra::Vm, Extra::Jobs, Extra::Workflows, Extra::Output];
 const BACKUPS: &str = "backups-and-restores";
 
 impl Extra {
@@ -96,6 +97,16 @@ impl Extra {
             if plan.aim.as_deref() == Some(aim) || rng.stream(label).chance(permille) {
                 loads.insert(extra);
             }
+        }
+        if plan.submitters == 0 {
+            loads.retain(|extra| !NEED_SUBMITTERS.contains(extra));
+        }
+        if !plan.runs_services(&loads) {
+            loads.remove(&Self::VolumeBackups);
+        }
+        // Callers are timed without other work on their cluster.
+        if loads.contains(&Self::Failover) {
+            loads.remove(&Self::Deploys);
         }
         loads
     }

@@ -6,6 +6,7 @@ pub mod draw;
 pub mod draws;
 pub mod fault;
 pub mod limits;
+mod one_machine;
 mod text;
 
 use std::collections::BTreeSet;
@@ -28,8 +29,11 @@ use crate::load::keys::KeyLoad;
 use crate::plan::draws::Extra;
 use crate::plan::fault::{Class, Fault, Place, Places};
 
-/// The election timeout of `patient` members, and the longest that is drawn outside aims.
+/// The election timeout of `patient` members, and the longest that is drawn.
 const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The share of the seeds that time callers while one machine fails, in thousandths.
+const ONE_MACHINE_PERMILLE: u64 = 30;
 
 /// The configuration, load and faults of one run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -183,7 +187,7 @@ pub struct Plan {
     pub beyond_budget: bool,
     /// Seeds the choice of the quorum that must serve while the other members stay broken.
     pub core: u64,
-    /// The plan's [aim](aim::names), if any.
+    /// The name of the [stored plan](aim) that this is or comes from. Some of these bring further loads.
     #[serde(default)]
     pub aim: Option<String>,
 }
@@ -407,8 +411,15 @@ impl Plan {
         self
     }
 
-    /// Generates a random plan. `wanted` selects its [aim](aim::names).
+    /// Generates a random plan, or returns the [stored plan](aim) that `wanted` names.
     pub fn draw(rng: &Rng, wanted: Option<&str>) -> Self {
+        if let Some(stored) = wanted.and_then(aim::plan) {
+            return stored;
+        }
+        let mut single = rng.stream("plan/one machine");
+        if single.chance(ONE_MACHINE_PERMILLE) {
+            return one_machine::draw(&mut single);
+        }
         let mut cluster = rng.stream("plan/cluster");
         // With an even number of members, the last stays a learner.
         let nodes = *cluster.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 6, 7]);
@@ -500,26 +511,16 @@ impl Plan {
         if plan.idle_permille > 0 {
             plan.readers_pause = plan.readers_pause.max(Duration::from_secs(1));
         }
-        let is_all = aim::aim(&mut rng.stream("plan/aim"), &mut plan, wanted);
-        if !is_all {
-            draw::keeping(&mut rng.stream("plan/keeping"), &mut plan);
-            draw::loud(&mut rng.stream("plan/loud"), &mut plan);
-            draw::users(&mut rng.stream("plan/guests"), &mut plan);
-            draw::upgrades(&mut rng.stream("plan/upgrades"), &mut plan);
-            draw::team(&mut rng.stream("plan/team"), &mut plan);
-            draw::bulk(&mut rng.stream("plan/bulk"), &mut plan);
-            draw::recurrences(&mut rng.stream("plan/recurrences"), &mut plan);
-            draw::disk_sizes(&mut rng.stream("plan/disks"), &mut plan);
-            plan.has_tuples |= rng.stream("plan/tuples").chance(120);
-            plan.has_executor |= rng.stream("plan/executor").chance(150);
-            plan.has_objects |= rng.stream("plan/objects").chance(120);
-            plan.has_packages = plan.submitters > 0 && rng.stream("plan/packages").chance(100);
-            plan.has_placement |= plan.submitters > 0 && rng.stream("plan/placement").chance(150);
-            plan.has_networks |= plan.submitters > 0 && rng.stream("plan/networks").chance(120);
-            plan.has_actors |= rng.stream("plan/actors").chance(120);
-            plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_actors) * ACTOR_KEY_BYTES);
-        }
-        plan.has_packages |= plan.has_services && rng.stream("plan/packages").chance(600);
+        draw::keeping(&mut rng.stream("plan/keeping"), &mut plan);
+        draw::loud(&mut rng.stream("plan/loud"), &mut plan);
+        draw::users(&mut rng.stream("plan/guests"), &mut plan);
+        draw::upgrades(&mut rng.stream("plan/upgrades"), &mut plan);
+        draw::team(&mut rng.stream("plan/team"), &mut plan);
+        draw::bulk(&mut rng.stream("plan/bulk"), &mut plan);
+        draw::recurrences(&mut rng.stream("plan/recurrences"), &mut plan);
+        draw::disk_sizes(&mut rng.stream("plan/disks"), &mut plan);
+        draw::features(rng, &mut plan);
+        plan.keys_quota = plan.keys_quota.map(|quota| quota + u64::from(plan.has_actors) * ACTOR_KEY_BYTES);
         let loads = Extra::draw(rng, &plan);
         let publishers = u64::from(plan.runs_services(&loads)) + 2 * u64::from(plan.has_networks);
         plan.keys_quota = plan.keys_quota.map(|quota| quota + publishers * ADDRESS_BYTES);

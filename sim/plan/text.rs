@@ -93,6 +93,13 @@ impl Plan {
             (self.has_networks, "workers have private networks"),
             (self.has_packages, "services bring packages"),
             (self.has_objects, "clients call durable objects"),
+            (self.has_actors, "actor nodes run"),
+            (self.has_tuples, "clients use a tuple space"),
+            (self.has_vm, "clients run a VM"),
+            (self.has_services, "operators run services, for more rounds"),
+            (self.has_workflows, "workflows run, with a busy operator"),
+            (self.has_schedule, "a sparse schedule must miss no time"),
+            (self.has_long_leases, "leases outlast the grace of a new term"),
         ];
         write_those_that_hold(f, &switches)
     }

@@ -75,7 +75,7 @@ pub struct Mode {
     pub measure: bool,
     /// A class of faults to omit from the seed's plan.
     pub without: Option<Class>,
-    /// The [rare situation](crate::plan::aim) that all seeds aim at.
+    /// The [stored plan](crate::plan::aim) that runs in place of the seed's own.
     pub aim: Option<&'static str>,
     /// The consensus core [alone](crate::model).
     pub model: bool,

@@ -5,7 +5,7 @@
 
 use serde::Serialize;
 
-use super::Tally;
+use super::{Settings, Tally};
 use crate::run::script::Level;
 
 /// The part of a level's time that each of its methods gets at least.
@@ -19,6 +19,8 @@ const HALF_LIFE: f64 = 20.0;
 pub enum Method {
     /// A seed has drawn it.
     Fresh,
+    /// A [stored plan](crate::plan::aim) runs under a new seed.
+    Stored,
     /// A kept script has been changed.
     Mutated,
     /// A kept script runs until it reaches a rare feature, and goes on otherwise.
@@ -63,11 +65,14 @@ impl Arm {
 pub(super) struct Budget(Vec<Arm>);
 
 impl Budget {
-    pub(super) fn new(levels: &[Level], learns: bool) -> Self {
+    pub(super) fn new(settings: &Settings) -> Self {
         let mut arms = Vec::new();
-        for level in levels.iter().copied() {
+        for level in settings.levels.iter().copied() {
             let methods: &[Method] = match level {
-                _ if !learns => &[Method::Fresh],
+                _ if !settings.learns => &[Method::Fresh],
+                Level::Nodes if settings.aim.is_none() => {
+                    &[Method::Fresh, Method::Stored, Method::Mutated, Method::Continued]
+                }
                 // A run of the core does not say when it has reached a feature.
                 Level::Core => &[Method::Fresh, Method::Mutated],
                 Level::Control | Level::Nodes => &[Method::Fresh, Method::Mutated, Method::Continued],
@@ -152,11 +157,12 @@ mod tests {
 
     /// The share of the time that each method of the control plane gets, if they find so much in each run.
     fn shares(finds: [u64; 3]) -> Vec<f64> {
-        let mut budget = Budget::new(&[Level::Control], true);
+        let mut budget = Budget::new(&Settings { from: 0, levels: vec![Level::Control], learns: true, aim: None });
         for _ in 0..3_000 {
             let (level, method) = budget.choose();
             let reserved = budget.reserve(level, method);
-            budget.settle((level, method), reserved, 0.1, finds[method as usize]);
+            let arm = budget.tallies().iter().position(|tally| tally.method == method).unwrap();
+            budget.settle((level, method), reserved, 0.1, finds[arm]);
         }
         budget.tallies().iter().map(|tally| (tally.cpu_seconds / 15.0).round() * 0.05).collect()
     }

@@ -2,7 +2,7 @@
 //!
 //! A script that reaches a new [feature](crate::record::reach) is kept. The search then picks a rare feature, and varies
 //! the script that has reached it: it mutates the script, or continues it from that moment with new randomness (as
-//! Antithesis does). Fresh scripts go on beside those.
+//! Antithesis does). Fresh scripts and the [stored plans](crate::plan::aim) go on beside those.
 //!
 //! | file | owns |
 //! |---|---|
@@ -25,6 +25,7 @@ use serde::Serialize;
 use self::budget::Budget;
 pub use self::budget::Method;
 use crate::host::world::Seed;
+use crate::plan::aim;
 use crate::record::reach::{Feature, Reach};
 use crate::run::Mode;
 use crate::run::job::{Done, Job};
@@ -42,7 +43,7 @@ pub struct Settings {
     pub levels: Vec<Level>,
     /// Otherwise it runs only fresh scripts.
     pub learns: bool,
-    /// The aim of its fresh scripts, if they all have one.
+    /// The stored plan that it runs in place of fresh ones.
     pub aim: Option<&'static str>,
 }
 
@@ -52,6 +53,8 @@ pub struct Search {
     rng: RngStream,
     budget: Budget,
     levels: BTreeMap<Level, Known>,
+    /// The stored plans that have not had their turn in this round.
+    stored: Vec<&'static str>,
 }
 
 /// What the runs of one level have reached.
@@ -87,8 +90,6 @@ pub struct Attempt {
     pub job: Job,
     /// Where the script comes from.
     pub method: Method,
-    /// The seed that has drawn it, if it is fresh.
-    pub seed: Option<u64>,
     /// The CPU time that the budget has reserved for it.
     reserved: f64,
 }
@@ -113,8 +114,9 @@ impl Search {
     pub fn new(settings: Settings) -> Self {
         Self {
             rng: Seed(settings.from).rng().stream("search"),
-            budget: Budget::new(&settings.levels, settings.learns),
+            budget: Budget::new(&settings),
             levels: settings.levels.iter().map(|level| (*level, Known::default())).collect(),
+            stored: Vec::new(),
             settings,
         }
     }
@@ -123,20 +125,29 @@ impl Search {
     pub fn propose(&mut self) -> Attempt {
         let (level, mut method) = self.budget.choose();
         let known = self.levels.get_mut(&level).expect("the budget has only these levels");
-        if known.holders.is_empty() {
+        if known.holders.is_empty() && method != Method::Stored {
             method = Method::Fresh;
         }
-        let mut seed = None;
-        let script = if method == Method::Fresh {
-            let next = *seed.insert(self.settings.from.wrapping_add(known.seeds));
-            known.seeds += 1;
-            Script::of_seed(next, level, Mode { aim: self.settings.aim, ..Mode::default() })
-        } else {
-            let holder = known.pick(&mut self.rng);
-            vary(&holder.kept, holder.moment, method, &mut self.rng)
+        let script = match method {
+            Method::Fresh => {
+                let seed = self.settings.from.wrapping_add(known.seeds);
+                known.seeds += 1;
+                Script::of_seed(seed, level, Mode { aim: self.settings.aim, ..Mode::default() })
+            }
+            Method::Stored => {
+                if self.stored.is_empty() {
+                    self.stored.extend(aim::names());
+                }
+                let name = self.stored.swap_remove(self.rng.range(0, self.stored.len() as u64) as usize);
+                Script::of_seed(self.rng.bits() >> 32, level, Mode { aim: Some(name), ..Mode::default() })
+            }
+            Method::Mutated | Method::Continued => {
+                let holder = known.pick(&mut self.rng);
+                vary(&holder.kept, holder.moment, method, &mut self.rng)
+            }
         };
         let job = Job { wants_reach: true, ..Job::of(script) };
-        Attempt { job, method, seed, reserved: self.budget.reserve(level, method) }
+        Attempt { job, method, reserved: self.budget.reserve(level, method) }
     }
 
     /// Learns from a run. A script that fails is not varied, because that would only find its failure again.

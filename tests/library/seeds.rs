@@ -170,8 +170,9 @@ fn every_bug_can_be_planted() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     let names: BTreeSet<&String> = mutants.iter().map(|mutant| &mutant.name).collect();
     assert_eq!(names.len(), mutants.len(), "two have one name");
-    let plans: Vec<Plan> = (0..1_000).map(|seed| Mode::default().plan(Seed(seed))).collect();
-    let nowhere = mutants.iter().filter(|mutant| !plans.iter().any(|plan| mutant.may_show(plan)));
+    let texts = Vec::from_iter((0..1_000).map(|seed| Script::of_seed(seed, Level::Nodes, Mode::default()).to_string()));
+    let nowhere = mutants.iter().filter(|mutant| mutant.stored_plan(0).is_none());
+    let nowhere = nowhere.filter(|mutant| !texts.iter().any(|text| mutant.may_show_in(text)));
     let nowhere: Vec<&String> = nowhere.map(|mutant| &mutant.name).collect();
     assert!(nowhere.is_empty(), "no plan is as `look_in` wants it: {nowhere:?}");
 }

@@ -9,7 +9,7 @@ use cairn_raft::tail::Retention;
 use cairn_sim::host::world::Seed;
 use cairn_sim::plan::fault::{Fault, Links};
 use cairn_sim::plan::{Plan, aim, draw};
-use cairn_sim::run::{Mode, Verdict, run_plan};
+use cairn_sim::run::{Mode, Verdict, run_plan, run_seed};
 use cairn_simdisk::PowerCut;
 
 #[test]
@@ -38,7 +38,7 @@ fn every_kind_of_fault_alone_is_survived_and_does_something() {
 }
 
 #[test]
-fn what_is_aimed_at_happens_and_is_survived() {
+fn the_stored_plans_reach_their_situations_and_are_survived() {
     let mut missing = BTreeSet::from([
         "a client gave up a lock under a lease that it could not keep",
         "a leader found itself in no configuration",
@@ -59,14 +59,13 @@ fn what_is_aimed_at_happens_and_is_survived() {
         "what an attempt ran in was gone",
         "where a member was in an earlier life was heard in the next",
     ]);
-    let run_all = |seed: u8| {
-        let plans = aim::one_of_each(&Rng::from_seed([seed; 32]), &Plan::quiet(3)).into_iter();
-        let run = |(name, plan): (&str, Plan)| {
-            let report = run_plan(Seed(u64::from(seed)), plan, Mode::default());
+    let run_all = |seed| {
+        let run = |name| {
+            let report = run_seed(Seed(seed), Mode { aim: Some(name), ..Mode::default() });
             assert_eq!(report.verdict, Verdict::Passed, "{name}: {report}\n{}", report.plan);
             report.marks.into_keys().collect::<Vec<_>>()
         };
-        plans.flat_map(run).collect::<BTreeSet<_>>()
+        aim::names().flat_map(run).collect::<BTreeSet<_>>()
     };
     std::thread::scope(|scope| {
         let runs = [0, 1, 2, 3].map(|seed| scope.spawn(move || run_all(seed)));
@@ -80,10 +79,9 @@ fn what_is_aimed_at_happens_and_is_survived() {
 /// The seed decides which of the member's two streams the leader reads first when it continues.
 #[test]
 fn a_leader_that_was_paused_hears_an_earlier_life_last() {
-    let is_heard_late = |seed: u8| {
-        let mut plans = aim::one_of_each(&Rng::from_seed([seed; 32]), &Plan::quiet(3)).into_iter();
-        let (_, plan) = plans.find(|(name, _)| *name == "a-member-that-moves-while-its-leader-stands-still").unwrap();
-        let report = run_plan(Seed(u64::from(seed)), plan, Mode::default());
+    let is_heard_late = |seed| {
+        let aim = Some("a-member-that-moves-while-its-leader-stands-still");
+        let report = run_seed(Seed(seed), Mode { aim, ..Mode::default() });
         assert_eq!(report.verdict, Verdict::Passed, "{report}");
         report.marks.contains_key("a member was heard late, from an earlier life")
     };

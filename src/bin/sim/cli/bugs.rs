@@ -12,6 +12,9 @@ use cairn_sim::run::shrink::Case;
 
 use super::{Setting, child, usage, write_json};
 
+/// The most seeds for a bug that names a stored plan. Unlike other seeds, all of them run.
+const STORED_SEEDS_MAX: u64 = 1_000;
+
 /// Plants bugs and prints how many seeds it takes to detect each. Returns the exit status.
 pub fn mutants(names: &[String], effort: Effort, setting: Setting) -> i32 {
     let (mode, level) = (setting.mode, setting.level.unwrap_or_default());
@@ -29,20 +32,24 @@ pub fn mutants(names: &[String], effort: Effort, setting: Setting) -> i32 {
     for mutant in all.iter().filter(is_wanted) {
         let mode = Mode { mutant: Some(mutant.name.clone().leak()), ..mode };
         let pool = child::Pool::new(mode);
+        let has_stored_plan = level == Level::Nodes && mutant.stored_plan(0).is_some();
         let notices = |seed, without| {
-            if level == Level::Nodes && !mutant.may_show_in(&setting.script(seed).to_string()) {
+            let aim = if has_stored_plan { mode.aim.or(mutant.stored_plan(seed)) } else { mode.aim };
+            if level == Level::Nodes && aim.is_none() && !mutant.may_show_in(&setting.script(seed).to_string()) {
                 return Ok(None);
             }
-            let job = Job::of(Script::of_seed(seed, level, Mode { without, ..mode }));
+            let job = Job::of(Script::of_seed(seed, level, Mode { without, aim, ..mode }));
             let run = |pool: &child::Pool| pool.run(&job).map(|done| done.symptom);
             match run(&pool)? {
                 Some(_) if let Some(symptom) = run(&sound)? => {
-                    Err(format!("seed {seed} fails without a planted bug: {symptom}"))
+                    let plan = aim.map(|name| format!(" with --aim {name}")).unwrap_or_default();
+                    Err(format!("seed {seed}{plan} fails without a planted bug: {symptom}"))
                 }
                 noticed => Ok(noticed),
             }
         };
-        let fate = match mutant::try_mutant(mutant.control, effort, &notices) {
+        let seeds = if has_stored_plan { effort.seeds.min(STORED_SEEDS_MAX) } else { effort.seeds };
+        let fate = match mutant::try_mutant(mutant.control, Effort { seeds, ..effort }, &notices) {
             Ok(fate) => fate,
             Err(why) => return usage(&why),
         };

@@ -46,7 +46,7 @@ struct Cli {
     /// Switch on a planted bug of sim/bugs/mutants.toml; this first builds a copy of the sources
     #[arg(long, global = true)]
     mutant: Option<String>,
-    /// Make all seeds aim at one rare situation; see sim/plan/aim/
+    /// Run this plan of sim/plan/stored.json under each seed
     #[arg(long, global = true, hide_possible_values = true, value_parser = PossibleValuesParser::new(aim::names()))]
     aim: Option<String>,
     /// How much of the product runs: the consensus core, the control plane without Raft, or whole nodes [default: nodes; a search has all]
@@ -76,7 +76,7 @@ impl Setting {
         Script::of_seed(seed, self.level.unwrap_or_default(), self.mode)
     }
 
-    /// The levels of a search. Only whole nodes have aims.
+    /// The levels of a search. Stored plans are for whole nodes.
     fn levels(self) -> Vec<Level> {
         match self.level {
             Some(level) => vec![level],
@@ -179,7 +179,7 @@ enum Command {
         /// Number of parallel runs
         #[arg(long, default_value_t = cores(), value_parser = RangedU64ValueParser::<usize>::new().range(1..=JOBS_MAX))]
         jobs: usize,
-        /// Fail unless every mark is hit
+        /// Fail unless every mark is hit; the stored plans then run too, once for each 100 seeds
         #[arg(long)]
         all_marks: bool,
         /// Write a JSON report to this file
@@ -210,7 +210,7 @@ enum Command {
         /// The first seed
         #[arg(long, default_value_t = 0)]
         from: u64,
-        /// Maximum number of seeds per bug; a control gets 400
+        /// Maximum number of seeds per bug; a control gets 400, and one that names a stored plan 1000
         #[arg(long, default_value_t = 10_000)]
         seeds: u64,
         /// Stop testing a bug once this many seeds have detected it
@@ -425,7 +425,7 @@ fn only_whole(command: &Command, setting: Setting) -> Result<Setting, String> {
     let is_control = setting.level == Some(Level::Control);
     let what = match command {
         _ if is_control && setting.mode.aim.is_some() => {
-            return Err("the control plane has no aims: leave out --aim or --level".into());
+            return Err("the control plane has no stored plans: leave out --aim or --level".into());
         }
         Command::Run { files: Files { html: Some(_), .. }, .. } => "--html",
         Command::Run { files: Files { history: Some(_), .. }, .. } => "--history",
@@ -494,12 +494,16 @@ fn sweep(
 ) -> Result<i32, String> {
     let (all_marks, json) = options;
     interrupt::watch();
-    let outcome = sweep::run(from, count, jobs, setting)?;
+    let mut outcome = sweep::run(from, count, jobs, setting)?;
+    if all_marks {
+        sweep::seek_missing_marks(&mut outcome, jobs, setting)?;
+    }
     json.map_or(Ok(()), |path| write_json(&path, &outcome))?;
     outcome.print(jobs, all_marks);
     if let Some(first) = outcome.failures.first()
         && !interrupt::has_come()
     {
+        let setting = Setting { mode: Mode { aim: first.aim.or(setting.mode.aim), ..setting.mode }, ..setting };
         println!("\nshrinking seed {} for {} s:", first.seed, SHRINKING.as_secs());
         if cases::shrink_briefly(setting.script(first.seed), &|_| {}, setting.mode)?.is_none() {
             println!("seed {} passes when it runs again; something may have killed its process", first.seed);

@@ -6,7 +6,9 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use cairn_sim::bugs::known;
+use cairn_sim::plan::aim;
 use cairn_sim::record::mark::MARKS;
+use cairn_sim::run::Mode;
 use cairn_sim::run::job::{Done, Job};
 use cairn_sim::run::script::Level;
 use serde::Serialize;
@@ -16,6 +18,8 @@ use super::{Setting, in_parallel, interrupt, lock};
 
 /// The exit status when all seeds passed, but `--all-marks` was given and a mark was never hit.
 pub const MARK_MISSED: i32 = 14;
+/// With `--all-marks`, each stored plan runs at most once for so many seeds.
+const SEEDS_PER_STORED_ROUND: u64 = 100;
 
 /// A sweep's outcome, as `--json` writes it.
 #[derive(Debug, Default, Serialize)]
@@ -45,6 +49,9 @@ pub struct Outcome {
 pub struct Failure {
     /// The seed.
     pub seed: u64,
+    /// The stored plan, if it failed in the search for missing marks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub aim: Option<&'static str>,
     /// The name of the oracle that failed, or `crash` or `liveness`.
     pub symptom: String,
     /// The verdict as text.
@@ -58,15 +65,17 @@ impl Outcome {
         if done.seconds > self.slowest.1 {
             self.slowest = (seed, done.seconds);
         }
+        self.passed += u64::from(done.symptom.is_none());
+        self.add_findings(seed, None, done);
+    }
+
+    fn add_findings(&mut self, seed: u64, aim: Option<&'static str>, done: Done) {
         for (name, count) in done.marks {
             *self.marks.entry(name).or_default() += count;
         }
-        match done.symptom {
-            None => self.passed += 1,
-            Some(symptom) => {
-                self.code = self.code.max(done.code);
-                self.failures.push(Failure { seed, symptom, verdict: done.verdict });
-            }
+        if let Some(symptom) = done.symptom {
+            self.code = self.code.max(done.code);
+            self.failures.push(Failure { seed, aim, symptom, verdict: done.verdict });
         }
     }
 
@@ -137,6 +146,34 @@ pub fn run(from: u64, count: u64, jobs: usize, setting: Setting) -> Result<Outco
     outcome.real_seconds = began.elapsed().as_secs_f64();
     outcome.failures.sort_by_key(|failure| failure.seed);
     Ok(outcome)
+}
+
+/// Runs the stored plans after a sweep of whole nodes, for as long as marks are missing: only they reach some.
+///
+/// # Errors
+/// A child process could not be started.
+pub fn seek_missing_marks(outcome: &mut Outcome, jobs: usize, setting: Setting) -> Result<(), String> {
+    if setting.level.unwrap_or_default() != Level::Nodes || setting.mode.aim.is_some() {
+        return Ok(());
+    }
+    let pool = Pool::new(setting.mode);
+    let seeds = outcome.from..outcome.from + outcome.seeds / SEEDS_PER_STORED_ROUND;
+    let outcome = Mutex::new(outcome);
+    let runs = seeds.flat_map(|seed| aim::names().map(move |name| (seed, name)));
+    let runs = runs.take_while(|_| !interrupt::has_come() && !lock(&outcome).missing().is_empty());
+    let each = |(seed, name)| {
+        let setting = Setting { mode: Mode { aim: Some(name), ..setting.mode }, ..setting };
+        let done = pool.run(&Job::of(setting.script(seed)))?;
+        if interrupt::has_come() {
+            return Ok(());
+        }
+        if done.symptom.is_some() {
+            println!("{}\nreproduce with: {}", done.text, setting.command_for_seed("run", seed));
+        }
+        lock(&outcome).add_findings(seed, Some(name), done);
+        Ok(())
+    };
+    in_parallel(jobs as u64, runs, each).map(drop)
 }
 
 /// A progress line: redrawn in place on a terminal, otherwise printed once a minute.
