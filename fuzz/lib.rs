@@ -1,81 +1,92 @@
-//! An in-memory disk for the fuzz targets.
+//! What the fuzz targets share: the format of their inputs, and their starting corpus.
+//!
+//! Random bytes seldom get past a decoder. So each target generates valid inputs when it starts, and libFuzzer mutates those.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::sync::{Arc, Mutex};
+use std::cell::RefCell;
+use std::path::PathBuf;
+use std::rc::Rc;
 
-use cairn_model::io::{Backend, Disk};
-use redb::StorageBackend;
-use redb::backends::InMemoryBackend;
+use cairn_harness::{Area, Mix, Observer, Setup, World};
+use cairn_model::entry::{Entry, Outcome};
+use cairn_model::io::{Rng, RngStream};
 
-/// Files in memory. They live for as long as the disk.
-#[derive(Default)]
-pub struct MemoryDisk(Mutex<BTreeMap<String, Arc<InMemoryBackend>>>);
+/// Separates the parts of an input. Unlike a length, it stays right when the fuzzer inserts or removes bytes.
+const SEPARATOR: &[u8] = b"\xffCUT";
 
-#[derive(Debug)]
-struct Shared(Arc<InMemoryBackend>);
-
-impl StorageBackend for Shared {
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
+/// The parts of an input. There is at least one.
+pub fn split(mut input: &[u8]) -> Vec<&[u8]> {
+    let mut parts = Vec::new();
+    while let Some(at) = memchr::memmem::find(input, SEPARATOR) {
+        parts.push(&input[..at]);
+        input = &input[at + SEPARATOR.len()..];
     }
+    parts.push(input);
+    parts
+}
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read(offset, out)
+/// The input that has these parts.
+pub fn join(parts: &[Vec<u8>]) -> Vec<u8> {
+    parts.join(SEPARATOR)
+}
+
+/// Writes a target's starting inputs into the corpus directory on libFuzzer's command line. A command that only replays
+/// files or merges corpora gets none.
+pub fn write_corpus(generate: impl FnOnce() -> Vec<Vec<u8>>) {
+    let arguments = Vec::from_iter(std::env::args_os().skip(1).map(PathBuf::from));
+    if arguments.iter().any(|argument| argument.to_string_lossy().starts_with("-merge")) {
+        return;
     }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write(offset, data)
+    let Some(corpus) = arguments.iter().find(|argument| argument.is_dir()) else { return };
+    for (number, input) in generate().into_iter().enumerate() {
+        let path = corpus.join(format!("start-{number}"));
+        std::fs::write(&path, input).unwrap_or_else(|error| panic!("write {}: {error}", path.display()));
     }
 }
 
-impl Disk for MemoryDisk {
-    fn open(&self, name: &str) -> io::Result<Backend> {
-        let mut files = self.0.lock().unwrap();
-        let file = files.entry(name.into()).or_insert_with(|| Arc::new(InMemoryBackend::new()));
-        Ok(Backend(Box::new(Shared(file.clone())), Arc::new(())))
+/// The randomness of one starting input.
+pub fn rng(seed: u8) -> RngStream {
+    Rng::from_seed([seed; 32]).stream("corpus")
+}
+
+/// A control plane that keeps its log.
+pub struct Recording {
+    /// The cluster and its workers.
+    pub world: World,
+    log: Rc<Log>,
+}
+
+#[derive(Default)]
+struct Log(RefCell<Vec<Entry>>);
+
+impl Observer for Log {
+    fn on_violation(&self, promise: &'static str, what: String) -> ! {
+        panic!("{promise}: {what}")
     }
 
-    fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.0.lock().unwrap().keys().cloned().collect())
+    fn on_entry(&self, entry: &Entry, _: &Outcome, _: u64) {
+        self.0.borrow_mut().push(entry.clone());
+    }
+}
+
+impl Recording {
+    /// Founds a cluster with workers in this format.
+    pub fn found(format: u32) -> Self {
+        let log = Rc::new(Log::default());
+        Self { world: World::new(Setup::empty(format, 0), log.clone()), log }
     }
 
-    fn size(&self, name: &str) -> io::Result<u64> {
-        self.0.lock().unwrap().get(name).ok_or(io::ErrorKind::NotFound)?.len()
+    /// Applies plausible commands of one area, which the seed chooses.
+    pub fn run(&mut self, seed: u8, steps: usize) {
+        let areas: [&[Area]; 3] = [&[Area::Store], &[Area::Work], &[Area::Runs]];
+        let mix = Mix { faults_permille: 0, has_extremes: false, ..Mix::forged(areas[usize::from(seed) % 3]) };
+        let mut rng = rng(seed);
+        for _ in 0..steps {
+            self.world.step(&mix.step(&mut rng));
+        }
     }
 
-    fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.lock().unwrap().remove(name).map(drop).ok_or_else(|| io::ErrorKind::NotFound.into())
-    }
-
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut files = self.0.lock().unwrap();
-        let file = files.remove(from).ok_or(io::ErrorKind::NotFound)?;
-        files.insert(to.into(), file);
-        Ok(())
-    }
-
-    fn sync_dir(&self) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn reserve(&self, name: &str, bytes: u64) -> io::Result<()> {
-        self.open(name)?.set_len(bytes)
-    }
-
-    fn free_bytes(&self) -> io::Result<u64> {
-        Ok(u64::MAX)
-    }
-
-    fn describe(&self) -> String {
-        "memory".into()
+    /// The entries since the last call.
+    pub fn take_log(&mut self) -> Vec<Entry> {
+        self.log.0.take()
     }
 }

@@ -1,8 +1,11 @@
 //! Decoding arbitrary bytes from a peer returns a message or an error. Decoded messages survive a round trip, and
 //! validated messages cannot make Raft panic, on a follower or a leader.
+//!
+//! The first part of an input says whether the member leads. Each further part is a step, after one byte for its kind.
 
 #![no_main]
 
+use cairn_fuzz::{join, split, write_corpus};
 use cairn_model::ids::{Index, NodeId, Term};
 use cairn_model::io::Rng;
 use cairn_model::proto::v1::{self, RaftFrame};
@@ -13,12 +16,16 @@ use cairn_raft::log::Recovered;
 use cairn_raft::tail::Retention;
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
-use raft::eraftpb::{ConfState, Entry, HardState};
+use raft::eraftpb::{ConfState, Entry, HardState, MessageType};
+
+fn voters() -> ConfState {
+    let mut conf_state = ConfState::default();
+    conf_state.set_voters(vec![1, 2, 3]);
+    conf_state
+}
 
 /// A member of a three-voter cluster, whose log ends at index 10 in term 1.
 fn core() -> Core {
-    let mut conf_state = ConfState::default();
-    conf_state.set_voters(vec![1, 2, 3]);
     let mut hard_state = HardState::default();
     (hard_state.term, hard_state.commit) = (1, 8);
     let entry = |index| {
@@ -38,7 +45,7 @@ fn core() -> Core {
         retention: Retention { entries: 4, bytes: 1 << 20, in_memory: 256 },
         flow: Flow::default(),
     };
-    Core::new(config, recovered, Index(8), conf_state, Rng::from_seed([7; 32])).unwrap()
+    Core::new(config, recovered, Index(8), voters(), Rng::from_seed([7; 32])).unwrap()
 }
 
 /// Performs all pending effects at once. Returns false if the member must stop, which a committed entry can require.
@@ -64,10 +71,10 @@ fn perform(core: &mut Core) -> bool {
     false
 }
 
-fuzz_target!(|input: (bool, Vec<(u8, Vec<u8>)>)| {
-    let (lead, steps) = input;
+fuzz_target!(init: write_corpus(corpus), |input: &[u8]| {
+    let parts = split(input);
     let mut core = core();
-    if lead {
+    if parts[0].first().is_some_and(|byte| byte & 1 == 1) {
         // Win the election with fabricated votes, so that the fuzzer need not discover them.
         while core.status().term < Term(2) {
             core.tick();
@@ -79,19 +86,20 @@ fuzz_target!(|input: (bool, Vec<(u8, Vec<u8>)>)| {
         let _ = core.step(vote(false, core.status().term.0));
         perform(&mut core);
     }
-    for (kind, bytes) in steps.into_iter().take(32) {
+    for (kind, bytes) in parts[1..].iter().take(32).filter_map(|part| part.split_first()) {
         match kind % 8 {
             0 => core.tick(),
-            1 => drop(core.propose(ClusterTime(1), vec![bytes.into()])),
+            1 => drop(core.propose(ClusterTime(1), vec![bytes.to_vec().into()])),
             2 => drop(core.compact()),
-            3 => core.read_index(bytes),
+            3 => core.read_index(bytes.into()),
             _ => {
-                let Ok(frame) = RaftFrame::decode(&*bytes) else { continue };
+                let Ok(frame) = RaftFrame::decode(bytes) else { continue };
                 for wire in frame.messages {
                     let Ok(message) = codec::message_from_wire(codec::sealed(wire)) else { continue };
-                    let again = codec::message_to_wire(&message).encode_to_vec();
-                    let again = codec::message_from_wire(v1::RaftMessage::decode(&*again).unwrap()).unwrap();
-                    assert_eq!(again, message);
+                    // The encodings are compared, because they sort the members of a configuration.
+                    let wire = codec::message_to_wire(&message);
+                    let again = v1::RaftMessage::decode(&*wire.encode_to_vec()).unwrap();
+                    assert_eq!(codec::message_to_wire(&codec::message_from_wire(again).unwrap()), wire);
                     let _ = core.step(message);
                 }
             }
@@ -103,9 +111,33 @@ fuzz_target!(|input: (bool, Vec<(u8, Vec<u8>)>)| {
 });
 
 fn vote(pre: bool, term: u64) -> raft::eraftpb::Message {
-    use raft::eraftpb::MessageType::{MsgRequestPreVoteResponse, MsgRequestVoteResponse};
+    use MessageType::{MsgRequestPreVoteResponse, MsgRequestVoteResponse};
     let mut message = raft::eraftpb::Message::default();
     message.set_msg_type(if pre { MsgRequestPreVoteResponse } else { MsgRequestVoteResponse });
     (message.from, message.to, message.term) = (2, 1, term);
     message
+}
+
+/// A message of each type from member 2, to a follower and to a leader, between a proposal and a tick.
+fn corpus() -> Vec<Vec<u8>> {
+    let mut inputs = Vec::new();
+    for kind in 0..=MessageType::MsgRequestPreVoteResponse as u32 {
+        let mut message = v1::RaftMessage { r#type: kind, from: 2, to: 1, term: 2, ..Default::default() };
+        (message.index, message.log_term, message.commit) = (10, 1, 9);
+        if kind == MessageType::MsgAppend as u32 {
+            message.entries.push(v1::RaftEntry { term: 2, index: 11, ..Default::default() });
+        }
+        if kind == MessageType::MsgReadIndex as u32 || kind == MessageType::MsgReadIndexResp as u32 {
+            message.entries.push(v1::RaftEntry { data: vec![1; 24].into(), ..Default::default() });
+        }
+        if kind == MessageType::MsgSnapshot as u32 {
+            let body = Some(v1::SnapshotBody { digest: 1, chunks: 1, bytes: 1 });
+            let conf_state = codec::conf_state_bytes(&voters());
+            message.snapshot = Some(v1::RaftSnapshot { index: 20, term: 2, conf_state, body });
+        }
+        let frame = RaftFrame { messages: vec![message], ..Default::default() };
+        let step = [&[4], &frame.encode_to_vec()[..]].concat();
+        inputs.extend([0, 1].map(|leads| join(&[vec![leads], vec![1, 1], step.clone(), vec![0]])));
+    }
+    inputs
 }

@@ -2,17 +2,18 @@
 
 #![no_main]
 
-use std::io::Cursor;
+use std::io::{Cursor, Read};
 use std::sync::Arc;
 
-use cairn_fuzz::MemoryDisk;
+use cairn_fuzz::write_corpus;
 use cairn_model::error::ImportError;
+use cairn_model::io::MemoryDisk;
 use cairn_state::etcd::{APPLIED, Snapshot};
 use cairn_state::machine::State;
 use cairn_state::snapshot::Import;
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|file: &[u8]| {
+fuzz_target!(init: write_corpus(corpus), |file: &[u8]| {
     // Without the checksum, changes reach the pages.
     let snapshot = match Snapshot::open(Cursor::new(&file[..file.len() / 512 * 512]), false) {
         Ok(snapshot) => snapshot,
@@ -25,3 +26,11 @@ fuzz_target!(|file: &[u8]| {
     assert_eq!(reader.view().unwrap().0.revision, contents.revision);
     assert_eq!(reader.keys_bytes(), contents.keys_bytes);
 });
+
+/// A snapshot that etcd has written.
+fn corpus() -> Vec<Vec<u8>> {
+    let compressed = include_bytes!("../../tests/process/etcd-3.4.snapshot.gz");
+    let mut file = Vec::new();
+    flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut file).unwrap();
+    vec![file]
+}

@@ -73,7 +73,7 @@ impl Cluster {
             accepted: BTreeSet::new(),
             observer,
             models: None,
-            state: open(disk.clone()),
+            state: open_state(disk.clone()),
             disk,
             log: Vec::new(),
             term: Term(1),
@@ -97,7 +97,7 @@ impl Cluster {
             accepted: BTreeSet::new(),
             observer: self.observer.clone(),
             models: self.models.clone(),
-            state: open(disk.clone()),
+            state: open_state(disk.clone()),
             disk,
             log: Vec::new(),
             leader: Leader::default(),
@@ -174,7 +174,7 @@ impl Cluster {
     pub(crate) fn restart(&mut self) {
         self.state.checkpoint().unwrap();
         self.disk = Arc::new(self.disk.copy());
-        self.state = open(self.disk.clone());
+        self.state = open_state(self.disk.clone());
         self.elect();
     }
 
@@ -266,7 +266,7 @@ impl Cluster {
 
     /// Whether the digest matches the rows, and a member that applies the log in large batches agrees.
     pub(crate) fn replays(&self) -> bool {
-        let mut other = open(Arc::default());
+        let mut other = open_state(Arc::default());
         while !other.apply(&self.log[other.applied().0.0 as usize..]).unwrap().is_empty() {}
         self.state.reader().full_digest().unwrap() == self.state.digest() && other.digest() == self.state.digest()
     }
@@ -335,7 +335,8 @@ pub fn needed_format(kind: &Kind) -> u32 {
     inner.map(|kind| traits(&kind).format).fold(traits(kind).format, u32::max)
 }
 
-fn open(disk: Arc<MemoryDisk>) -> State {
+/// Opens the state on a disk, with the executor that the generated commands call.
+pub fn open_state(disk: Arc<MemoryDisk>) -> State {
     let mut executors = Registry::default();
     executors.add(Numbers);
     State::open(disk, Index(0)).unwrap().with_executors(executors).unwrap()

@@ -29,7 +29,7 @@ mod observer;
 mod plan;
 mod world;
 
-pub use self::cluster::{Cluster, needed_format};
+pub use self::cluster::{Cluster, needed_format, open_state};
 pub use self::commands::{Area, KINDS, distort_command, draw_command, name_of};
 pub use self::incident::{Action, Kind, Moment, Room};
 pub use self::machines::{Machine, Machines};

@@ -24,6 +24,7 @@ use crate::apply::{disconnect, restore, tuple, volume};
 use crate::rows::member;
 use crate::schema::{MEMBERS, REPLIES, SESSIONS};
 use crate::storage::database::{HEAD, StateFile, file_bytes, file_name, read_head, remove_file};
+pub use crate::storage::row_digest;
 use crate::storage::{Layers, Rows, full_digest, make_tables};
 
 /// Passes the current state to `each` in chunks of about `chunk_bytes`, and returns its head.
