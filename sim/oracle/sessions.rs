@@ -49,6 +49,8 @@ pub struct Sessions {
     /// The plan fills no disk.
     pub(crate) disks_have_room: bool,
     used: BTreeMap<u64, ClusterTime>,
+    /// When each last had an invalid command. That is a use if only its execution shows the fault.
+    maybe_used: BTreeMap<u64, ClusterTime>,
     /// The user who has opened each.
     owners: BTreeMap<u64, String>,
     /// The most recently opened session.
@@ -94,9 +96,10 @@ impl Sessions {
         self.newest.filter(|session| self.used.contains_key(session))
     }
 
-    /// How long a session has been idle; `None` if it does not exist.
+    /// How long a session has been idle at least; `None` if it does not exist.
     pub fn idle(&self, session: u64) -> Option<Duration> {
-        self.used.get(&session).map(|used| self.now.since(*used))
+        let used = self.used.get(&session)?;
+        Some(self.now.since(*self.maybe_used.get(&session).map_or(used, |maybe| maybe.max(used))))
     }
 
     fn on_answer(&mut self, whose: (u64, u64), answer: &Bytes, reply: &v1::Reply, violations: &Violations) {
@@ -149,8 +152,9 @@ impl Sessions {
                     violations.add("a session lives its time", what);
                 }
             }
-            // A stale, out-of-window or invalid command does not count as a use of the session.
-            Some(Refused::Stale(_) | Refused::WindowFull(_) | Refused::Invalid(_)) => {}
+            // A stale or out-of-window command does not count as a use of the session.
+            Some(Refused::Stale(_) | Refused::WindowFull(_)) => {}
+            Some(Refused::Invalid(_)) => _ = self.maybe_used.insert(session, self.now),
             Some(Refused::Auth(why)) if *why == i32::from(rejection::Auth::TokenInvalid) => {}
             Some(_) | None => {
                 self.used.entry(session).and_modify(|used| *used = self.now);

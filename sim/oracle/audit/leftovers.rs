@@ -13,7 +13,7 @@ use cairn_model::time::ClusterTime;
 use cairn_state::table::ALL;
 use cairn_state::{job, lease, workflow};
 
-use super::{Doubts, Needs, PROMPT, SOON, Scene};
+use super::{Doubts, Needs, Orders, PROMPT, SOON, Scene};
 use crate::oracle::key_leases::KeyLeases;
 use crate::oracle::sessions::Sessions;
 
@@ -85,13 +85,14 @@ fn leases(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Whether a step of the job is a workflow's run that has not ended. Its host must compensate before the job can go.
+/// Whether a step of the job is a workflow's run that goes on, or that a user has paused. Its host must
+/// compensate before the job can go.
 fn awaits_workflow(scene: &Scene<'_>, name: &str) -> Result<bool, Fault> {
     for step in job::get(scene.rows, name)?.runs.iter().flat_map(|run| &run.steps) {
-        if let Some((workflow, id)) = step.workflow_run.split_once('/')
-            && workflow::find(scene.rows, workflow, id)?
-                .is_some_and(|run| matches!(run.state(), RunState::Running | RunState::Stuck))
-        {
+        let Some((workflow, id)) = step.workflow_run.split_once('/') else { continue };
+        let Some(run) = workflow::find(scene.rows, workflow, id)? else { continue };
+        let was_paused = scene.truth.oracles.get::<Orders>().paused.contains(&(run.workflow.clone(), run.id.clone()));
+        if run.state() == RunState::Running || run.state() == RunState::Stuck && was_paused {
             return Ok(true);
         }
     }

@@ -7,6 +7,7 @@
 //! | file | has |
 //! |---|---|
 //! | `truth` | what the rules compare the state with |
+//! | `orders` | what users have asked for |
 //! | `statuses` | each status is true |
 //! | `stops` | each stop has a cause, and reaches its program |
 //! | `pace` | an update replaces few instances at once |
@@ -14,13 +15,14 @@
 //! | `leftovers` | nothing stays that is no longer needed |
 
 mod leftovers;
+mod orders;
 mod pace;
 mod statuses;
 mod stops;
 mod truth;
 mod work;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_control::problems::Findings;
@@ -34,7 +36,7 @@ use cairn_state::table::View;
 use cairn_state::{format, job, task, volume, worker};
 use madsim::time::TimeHandle;
 
-pub(crate) use self::stops::Orders;
+pub(crate) use self::orders::Orders;
 pub(crate) use self::truth::{Machine, Truth};
 use super::processes::Process;
 use crate::cluster::disturbances::Scope;
@@ -74,8 +76,7 @@ const GAP_MAX: Duration = Duration::from_secs(3);
 pub(crate) struct Audit {
     /// When each was first raised, by its text.
     since: BTreeMap<String, Duration>,
-    /// The tasks and attempts whose stops were judged.
-    judged: BTreeSet<(u64, u64)>,
+    stops: stops::Seen,
     /// By job.
     paces: BTreeMap<String, pace::Pace>,
     term: u64,
@@ -123,7 +124,7 @@ impl Audit {
         }
         let (scene, mut doubts) = (Scene::read(truth, &head, &rows)?, Doubts::default());
         statuses::audit(&scene, &mut doubts)?;
-        stops::audit(&scene, &mut doubts, &mut self.judged)?;
+        stops::audit(&scene, &mut doubts, &mut self.stops)?;
         pace::audit(&scene, &mut self.paces)?;
         work::audit(&scene, &mut doubts)?;
         leftovers::audit(&scene, &mut doubts)?;
@@ -242,4 +243,11 @@ impl<'a> Scene<'a> {
 /// Names an attempt in a doubt.
 fn title(task: &Task, attempt: &Attempt) -> String {
     format!("attempt {} of task {} ({}) on worker {}", attempt.token, task.id, task::name(task), attempt.worker)
+}
+
+/// Whether a task asks for a volume of its own, or for another's.
+fn has_volume(task: &Task) -> bool {
+    let Some(options) = &task.options else { return false };
+    let borrows = !options.volumes_of.is_empty() || !options.more_volumes.is_empty();
+    borrows || options.guest.is_some() || !options.volumes.is_empty()
 }

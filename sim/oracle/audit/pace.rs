@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
-use cairn_model::proto::v1::{Instance, Job, JobSpec, Task, Update, Volume};
+use cairn_model::proto::v1::{Instance, Job, JobSpec, Task, Update};
 use cairn_state::task;
 
-use super::{GAP_MAX, Orders, SOON, Scene};
+use super::{GAP_MAX, Orders, SOON, Scene, has_volume};
 
 const PARALLEL: &str = "an update replaces few instances at once";
 const PROVEN: &str = "an instance stays until its successor is proven";
@@ -38,8 +38,8 @@ struct Sound {
     token: u64,
     place: u32,
     version: u64,
-    /// The volumes that it owns or borrows.
-    volumes: Vec<Volume>,
+    /// Whether it owns or borrows a volume.
+    has_volume: bool,
 }
 
 /// A service now.
@@ -85,9 +85,7 @@ impl<'a> Service<'a> {
             let is_exempt = self.is_draining(attempt.worker) || task.options.iter().any(|it| it.guest.is_some());
             if is_serving(task, instance) && !is_exempt && self.has_answered_until_stopped(attempt.token) {
                 let (place, version) = (instance.place, instance.version);
-                let is_used = |volume: &&Volume| volume.attempt == attempt.token || volume.borrowers.contains(&task.id);
-                let volumes = self.scene.volumes.iter().filter(is_used).cloned().collect();
-                sound.push(Sound { task: task.id, token: attempt.token, place, version, volumes });
+                sound.push(Sound { task: task.id, token: attempt.token, place, version, has_volume: has_volume(task) });
             }
         }
         Pace {
@@ -150,15 +148,14 @@ impl<'a> Service<'a> {
     /// Whether nothing has happened to an instance that would call for its replacement out of turn.
     fn has_stayed_sound(&self, old: &Sound, row: &Task) -> bool {
         let Some(attempt) = row.attempts.last().filter(|attempt| attempt.token == old.token) else { return false };
-        // A stand-in starts for an instance whose worker has been silent, even if that has ended since the last audit.
         let from = self.scene.now.saturating_sub(SOON);
         let Some(place) = self.scene.place(attempt.worker) else { return false };
-        let is_reachable = !self.scene.truth.disturbances.since(from).iter().any(|scope| scope.touches(place));
         let has_lost_network = row.options.as_ref().is_some_and(|options| options.network.is_some())
             && self.scene.truth.machines[place].network_failed_at.is_some_and(|at| at >= from);
-        is_reachable
+        // A stand-in starts for an instance whose worker has been silent, even if that has ended since the last audit.
+        self.is_reachable(attempt.worker)
             && !has_lost_network
-            && !old.volumes.iter().any(|volume| self.has_had_order(volume))
+            && !self.has_had_order(old)
             && !self.scene.truth.oracles.get::<Orders>().stopped.contains(&row.id)
             && row.preempted_by == 0
             && row.instance.as_ref().is_some_and(|instance| !instance.silent && !instance.restart_wanted)
@@ -166,10 +163,11 @@ impl<'a> Service<'a> {
             && self.has_answered_until_stopped(old.token)
     }
 
-    /// A user's order, such as a move, stops all instances that share the volume. It may begin and end between two audits.
-    fn has_had_order(&self, before: &Volume) -> bool {
-        let Some(now) = self.scene.volumes.iter().find(|volume| volume.name == before.name) else { return false };
-        !now.orders.is_empty() || now.finished != before.finished || now.home != before.home
+    /// A user's order, such as a move, stops all instances that share the volume. It may wait for its turn.
+    fn has_had_order(&self, old: &Sound) -> bool {
+        let Some(process) = self.scene.process(old.token) else { return false };
+        let orders = self.scene.truth.oracles.get::<Orders>();
+        old.has_volume && orders.has_ordered_volume_since(process.launched.saturating_sub(SOON))
     }
 
     /// `old` has just been retired. `job` is its job as of the audit before.
@@ -203,13 +201,20 @@ impl<'a> Service<'a> {
     fn is_wanted(&self, place: u32) -> bool {
         match self.count {
             Some(count) => place < count,
-            None => self.instances.iter().any(|(_, instance)| instance.place == place && !instance.silent),
+            // The place is a worker's id. An update does not wait for a worker that has failed.
+            None => self.is_reachable(place.into()) && self.instances.iter().any(|(_, it)| it.place == place),
         }
     }
 
     fn is_gap(&self, place: u32) -> bool {
         let has_served = |(_, instance): &(&Task, &Instance)| instance.place == place && instance.health_since_ms > 0;
         self.is_wanted(place) && !self.instances.iter().any(has_served)
+    }
+
+    /// Whether nothing has disturbed a worker's machine lately.
+    fn is_reachable(&self, worker: u64) -> bool {
+        let scopes = self.scene.truth.disturbances.since(self.scene.now.saturating_sub(SOON));
+        self.scene.place(worker).is_some_and(|place| !scopes.iter().any(|scope| scope.touches(place)))
     }
 
     fn is_draining(&self, worker: u64) -> bool {

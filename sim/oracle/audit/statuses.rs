@@ -58,6 +58,10 @@ pub(super) fn check_election(scene: &Scene<'_>) {
 
 fn workers(scene: &Scene<'_>, doubts: &mut Doubts) {
     for worker in &scene.workers {
+        // Other rules excuse a drain.
+        if worker.drain_wanted && !scene.truth.oracles.get::<Orders>().drained.contains(&worker.id) {
+            scene.violate(WORKERS, format!("worker {} is drained, and nobody has asked for that", worker.id));
+        }
         let Some(place) = scene.place(worker.id) else { continue };
         let (id, machine, status) = (worker.id, &scene.truth.machines[place], worker.status());
         if let Some(off_for) = machine.off_for {

@@ -4,20 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cairn_model::entry::Body;
 use cairn_model::error::Fault;
-use cairn_model::ids::Index;
-use cairn_model::proto::etcdserverpb::request_op::Request;
-use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{Attempt, Command, Instance, Task, run_record};
+use cairn_model::proto::v1::{Attempt, Instance, Task};
 use cairn_state::{job, task};
-use prost::Message as _;
 
-use super::{Doubts, Needs, PROMPT, SOON, Scene, title};
+use super::{Doubts, Needs, Orders, PROMPT, SOON, Scene, has_volume, title};
 use crate::cluster::disturbances::Scope;
 use crate::oracle::processes::{KILL_GRACE, Process};
-use crate::oracle::{Applied, Disks, Oracle, Violations};
 
 const CAUSE: &str = "each stop has a cause";
 const ARRIVES: &str = "a stop reaches its program";
@@ -29,108 +23,17 @@ const RESTART_AFTER: Duration = Duration::from_secs(20);
 /// The pause between the withdrawal of an address and the stop.
 const RETIRE_PAUSE: Duration = Duration::from_secs(10);
 
-/// When users gave orders that may stop an instance.
+/// What the earlier audits have seen.
 #[derive(Default)]
-pub(crate) struct Orders {
-    last: Index,
-    by_job: BTreeMap<String, Vec<Duration>>,
-    /// The last of those that name a worker, a volume or a network.
-    other: Duration,
-    /// A client has changed a key in which an address is published.
-    pub(super) has_written_address: bool,
-    /// The tasks that users have stopped.
-    pub(super) stopped: BTreeSet<u64>,
+pub(super) struct Seen {
+    /// The tasks and attempts whose stops have been judged.
+    judged: BTreeSet<(u64, u64)>,
+    /// When each id was last the highest of a task.
+    highest: BTreeMap<u64, Duration>,
 }
 
-impl Orders {
-    fn note_keys(&mut self, request: &Request) {
-        const PREFIX: &[u8] = b"/services/";
-        match request {
-            Request::RequestPut(put) => self.has_written_address |= put.key.starts_with(PREFIX),
-            Request::RequestDeleteRange(delete) => {
-                let is_before = &*delete.key < PREFIX && !delete.range_end.is_empty();
-                self.has_written_address |= delete.key.starts_with(PREFIX) || is_before;
-            }
-            Request::RequestTxn(txn) => {
-                let operations = txn.success.iter().chain(&txn.failure);
-                operations.flat_map(|operation| &operation.request).for_each(|request| self.note_keys(request));
-            }
-            Request::RequestRange(_) => {}
-        }
-    }
-
-    /// How many orders have named a job, from `from` on.
-    pub(super) fn count_since(&self, job: &str, from: Duration) -> usize {
-        self.by_job.get(job).map_or(0, |times| times.iter().rev().take_while(|at| **at >= from).count())
-    }
-
-    /// How many orders have named a job, and when the last one came that named none.
-    pub(super) fn epoch(&self, job: &str) -> (usize, Duration) {
-        (self.count_since(job, Duration::ZERO), self.other)
-    }
-}
-
-impl Oracle for Orders {
-    fn on_applied(&mut self, applied: &Applied<'_>, _: &mut dyn Disks, _: &Violations) {
-        let Body::Commands { commands, .. } = &applied.entry.body else { return };
-        if applied.entry.index <= self.last {
-            return;
-        }
-        self.last = applied.entry.index;
-        let mut kinds = Vec::from_iter(commands.iter().filter_map(|command| Command::decode(&**command).ok()?.kind));
-        while let Some(kind) = kinds.pop() {
-            let job = match kind {
-                Kind::Batch(batch) => {
-                    kinds.extend(batch.commands.into_iter().filter_map(|command| command.kind));
-                    continue;
-                }
-                Kind::RecordRuns(request) => {
-                    for record in request.records {
-                        if let Some(run_record::Kind::Change(command)) = record.kind {
-                            kinds.extend(Command::decode(command).ok().and_then(|command| command.kind));
-                        }
-                    }
-                    continue;
-                }
-                Kind::PutJob(put) => put.spec.unwrap_or_default().name,
-                Kind::StopJob(stop) => stop.name,
-                Kind::ControlJob(control) => control.name,
-                Kind::RevertJob(revert) => revert.name,
-                Kind::SetWorkerStatus(_)
-                | Kind::OrderVolume(_)
-                | Kind::DeleteVolume(_)
-                | Kind::DecideCopy(_)
-                | Kind::RunBackup(_)
-                | Kind::AllowPath(_)
-                | Kind::ChangeSecret(_) => {
-                    self.other = applied.at;
-                    continue;
-                }
-                Kind::StopTask(stop) => {
-                    self.stopped.insert(stop.id);
-                    continue;
-                }
-                Kind::Put(put) => {
-                    self.note_keys(&Request::RequestPut(put));
-                    continue;
-                }
-                Kind::DeleteRange(delete) => {
-                    self.note_keys(&Request::RequestDeleteRange(delete));
-                    continue;
-                }
-                Kind::Txn(txn) => {
-                    self.note_keys(&Request::RequestTxn(txn));
-                    continue;
-                }
-                _ => continue,
-            };
-            self.by_job.entry(job).or_default().push(applied.at);
-        }
-    }
-}
-
-/// `judged` has the tasks and attempts whose stops have been judged.
-pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts, judged: &mut BTreeSet<(u64, u64)>) -> Result<(), Fault> {
+pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts, Seen { judged, highest }: &mut Seen) -> Result<(), Fault> {
+    highest.insert(scene.head.tasks_submitted, scene.now);
     losses(scene);
     for (task, attempt) in scene.assigned() {
         let Some(process) = scene.process(attempt.token).filter(|it| it.ended.is_none()) else { continue };
@@ -149,7 +52,8 @@ pub(super) fn audit(scene: &Scene<'_>, doubts: &mut Doubts, judged: &mut BTreeSe
             doubts.raise(ARRIVES, Needs::AllMachines, RETIRE_PAUSE + PROMPT, what);
         }
         let is_stopped = instance.retired_ms > 0 || task.stop_wanted;
-        if is_stopped && judged.insert((task.id, 0)) && !has_cause(scene, task, instance, &process)? {
+        let born = highest.range(..task.id).next_back().map_or(Duration::ZERO, |(_, at)| *at);
+        if is_stopped && judged.insert((task.id, 0)) && !has_cause(scene, (task, instance), &process, born)? {
             scene.violate(CAUSE, format!("nobody wanted {} stopped: {instance:?}", title(task, attempt)));
         }
     }
@@ -213,8 +117,14 @@ fn check_settings(scene: &Scene<'_>, task: &Task, attempt: &Attempt, process: &P
     }
 }
 
-/// Whether an instance that is being stopped is out of date, or anything has happened to it or around it.
-fn has_cause(scene: &Scene<'_>, task: &Task, instance: &Instance, process: &Process) -> Result<bool, Fault> {
+/// Whether an instance that is being stopped is out of date, or anything has happened to it or around it. Its task did
+/// not exist before `born`.
+fn has_cause(
+    scene: &Scene<'_>,
+    (task, instance): (&Task, &Instance),
+    process: &Process,
+    born: Duration,
+) -> Result<bool, Fault> {
     let Some((job, spec)) = scene.jobs.get(&task.job) else { return Ok(true) };
     let is_current = job::version(scene.rows, &job.name, instance.version)?.is_some_and(|own| own.steps == spec.steps);
     let is_rolling = job.good_version != job.version;
@@ -223,17 +133,17 @@ fn has_cause(scene: &Scene<'_>, task: &Task, instance: &Instance, process: &Proc
     let has_fixed_port = options.ports.iter().any(|port| port.number > 0);
     let depends_on_others =
         !options.templates.is_empty() || !options.volumes_of.is_empty() || task.preempted_by > 0 || has_fixed_port;
-    // An instance may wait for its turn in a restart, a drain or a move. Every other cause must be recent.
+    // An instance may wait for its turn in a restart, a rebalance, a drain or a move. Every other cause must be recent.
     let worker = task::current(task).and_then(|attempt| scene.workers.iter().find(|it| it.id == attempt.worker));
-    let may_have_waited = instance.restart_wanted
-        || task.id <= job.restart_up_to
-        || worker.is_some_and(|worker| worker.drain_wanted)
-        || scene.volumes.iter().any(|volume| !volume.orders.is_empty());
-    let since = if may_have_waited { process.launched } else { process.stop_ordered.unwrap_or(scene.now) };
-    let from = since.saturating_sub(AFTERMATH);
     let orders = scene.truth.oracles.get::<Orders>();
-    let was_ordered =
-        orders.stopped.contains(&task.id) || orders.other >= from || orders.count_since(&job.name, from) > 0;
+    let has_had_turn = orders.has_restarted_since(&job.name, born)
+        || worker.is_some_and(|worker| worker.drain_wanted)
+        || has_volume(task) && orders.has_ordered_volume_since(born.saturating_sub(AFTERMATH));
+    let from = process.stop_ordered.unwrap_or(scene.now).saturating_sub(AFTERMATH);
+    let was_ordered = has_had_turn
+        || orders.stopped.contains(&task.id)
+        || orders.other >= from
+        || orders.count_since(&job.name, from) > 0;
     let was_disturbed = !scene.truth.disturbances.since(from).is_empty();
     // Broken connections can keep a worker silent until a stand-in starts. That gives way when the worker is heard again.
     let is_original = |other: &Task| {

@@ -19,8 +19,8 @@ use crate::incident::{NAME, Quality, Release, Room, has_actors};
 use crate::observer::News;
 
 const START_MS: u64 = 2_000;
-/// From this age on, a program that hangs is unhealthy.
-const HANG_MS: u64 = 6_000;
+/// The health checks take this long to notice that a program hangs.
+const HANG_MS: u64 = 4_000;
 const HOOK_MS: u64 = 4_000;
 const COPY_MS: u64 = 8_000;
 const LEASE_MS: u64 = 10_000;
@@ -46,8 +46,8 @@ pub(crate) struct Process {
     started_ms: u64,
     /// For how long it may run after its worker's last renewal; `None`: without an end.
     lease_ms: Option<u64>,
-    /// Whether it has begun to answer.
-    is_up: bool,
+    /// When it began to answer.
+    answered_ms: Option<u64>,
 }
 
 impl Process {
@@ -236,7 +236,7 @@ impl Machines {
             is_killed: false,
             started_ms: turn.now_ms,
             lease_ms: if service::lasts(task) { None } else { Some(LEASE_MS.saturating_add(disconnect_ms)) },
-            is_up: false,
+            answered_ms: None,
         };
         self.processes.insert(token, process);
         self.news.push(News::Launched(Box::new(task.clone())));
@@ -253,15 +253,15 @@ impl Machines {
         let (instance, age_ms) = (task.instance.as_ref()?, turn.now_ms - process.started_ms);
         let mut report = v1::ReportHealth { worker: process.worker, epoch: turn.epoch, ..Default::default() };
         let seems_sound = process.is_sound() || has_actors(task) && process.config.is_none_or(|it| !it.is_bad);
-        if age_ms >= START_MS && !process.is_up {
-            self.processes.get_mut(&token)?.is_up = true;
+        let answered_ms = &mut self.processes.get_mut(&token)?.answered_ms;
+        if age_ms >= START_MS && answered_ms.is_none() {
+            *answered_ms = Some(turn.now_ms);
             self.news.push(News::Answers(token));
-            // Its checks take until `HANG_MS` to notice that.
             if !seems_sound {
                 self.news.push(News::Hangs(token));
             }
         }
-        let healthy = age_ms >= START_MS && (seems_sound || age_ms < HANG_MS);
+        let healthy = answered_ms.is_some_and(|at| seems_sound || turn.now_ms - at < HANG_MS);
         if healthy != instance.healthy {
             report.changes.push(v1::HealthChange { task: task.id, token, healthy, trouble: String::new() });
         }

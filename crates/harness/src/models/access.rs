@@ -65,7 +65,7 @@ impl Access {
         };
         // A session stores its reply even if the command changes nothing, as the deletion of an empty range does.
         let has_changed = match done.kind {
-            Kind::DeleteRange(_) | Kind::Txn(_) => done.head.revision != before.revision,
+            Kind::DeleteRange(_) => done.head.revision != before.revision,
             _ => done.head.rows_digest != before.rows_digest,
         };
         let is_allowed = match done.user {
