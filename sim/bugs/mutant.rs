@@ -4,6 +4,7 @@
 //! each behind a switch, and builds a second simulator from that copy. Only this one can switch a bug on.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::sync::Mutex;
 
 use serde::Deserialize;
@@ -45,6 +46,26 @@ pub struct Edit {
     pub new: String,
 }
 
+impl Edit {
+    /// The bytes that it replaces in the text of its file.
+    ///
+    /// # Errors
+    /// `old` does not occur exactly once.
+    pub fn find(&self, text: &str) -> Result<Range<usize>, String> {
+        let mut found = text.match_indices(&*self.old);
+        match (found.next(), found.next()) {
+            (Some((at, old)), None) => Ok(at..at + old.len()),
+            _ => Err(format!("this does not occur once in {}: {:?}", self.file, self.old)),
+        }
+    }
+
+    /// The code that takes their place. `switch` is an expression that is true while the bug is on.
+    pub fn behind(&self, switch: &str) -> String {
+        let Self { old, new, .. } = self;
+        if new.contains("ON") { words(new, switch) } else { format!("if {switch} {{ {new} }} else {{ {old} }}") }
+    }
+}
+
 #[derive(Deserialize)]
 struct Catalogue {
     mutant: Vec<Mutant>,
@@ -75,8 +96,15 @@ impl Mutant {
 
 /// The bugs and controls of `sim/bugs/mutants.toml`.
 pub fn all() -> Vec<Mutant> {
-    let catalogue: Catalogue = toml::from_str(include_str!("mutants.toml")).expect("a test parses it");
-    catalogue.mutant
+    parse(include_str!("mutants.toml")).expect("a test parses it")
+}
+
+/// Reads a file of that form.
+///
+/// # Errors
+/// It has another form.
+pub fn parse(text: &str) -> Result<Vec<Mutant>, String> {
+    toml::from_str(text).map(|catalogue: Catalogue| catalogue.mutant).map_err(|error| error.to_string())
 }
 
 thread_local! {
@@ -102,16 +130,9 @@ pub fn plant(file: &str, text: &str, mutants: &[Mutant]) -> Result<String, Strin
     let mut edits: Vec<(usize, &str, String)> = Vec::new();
     for mutant in mutants {
         let switch = format!("{model}::mark::is_bug_on({:?})", mutant.name);
-        for Edit { old, new, .. } in mutant.edits.iter().filter(|edit| edit.file == file) {
-            let mut found = text.match_indices(&**old);
-            let (Some((at, _)), None) = (found.next(), found.next()) else {
-                return Err(format!("{}: this does not occur once in {file}: {old:?}", mutant.name));
-            };
-            let new = match new.contains("ON") {
-                true => words(new, &switch),
-                false => format!("if {switch} {{ {new} }} else {{ {old} }}"),
-            };
-            edits.push((at, old, new));
+        for edit in mutant.edits.iter().filter(|edit| edit.file == file) {
+            let bytes = edit.find(text).map_err(|why| format!("{}: {why}", mutant.name))?;
+            edits.push((bytes.start, &edit.old, edit.behind(&switch)));
         }
     }
     edits.sort_by_key(|(at, ..)| *at);

@@ -12,7 +12,7 @@ use crate::bugs::mutant;
 use crate::plan::limits;
 
 /// How the names of the mutants of `sim score` begin. Their switches count their decisions as marks do.
-pub const GENERATED: &str = "drawn-";
+pub const GENERATED: &str = "mutant-";
 
 /// The names of all marks. A test compares this list with the sources.
 pub const MARKS: &[&str] = &[

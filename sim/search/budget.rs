@@ -14,7 +14,7 @@ const METHOD_FLOOR: f64 = 0.15;
 const HALF_LIFE: f64 = 20.0;
 
 /// Where a script comes from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Method {
     /// A seed has drawn it.

@@ -11,7 +11,7 @@ mod sample;
 mod sites;
 mod table;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ use std::time::Duration;
 use cairn_sim::run::Mode;
 use cairn_sim::run::job::{Done, Job};
 use cairn_sim::run::script::{Level, Script};
-use cairn_sim::search::{Search, Settings, Tally};
+use cairn_sim::search::{Attempt, Method, Search, Settings, Tally};
 use serde::Serialize;
 
 use self::sample::Mutant;
@@ -38,8 +38,11 @@ const HANG_MIN: Duration = Duration::from_secs(60);
 #[derive(clap::Args)]
 pub struct Options {
     /// Number of mutants to draw
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 100)]
     count: u32,
+    /// Also score the bugs of this file, which has the form of sim/bugs/mutants.toml
+    #[arg(long, value_name = "FILE")]
+    bugs: Option<PathBuf>,
     /// Draw the sample with this number again; it is the same as long as the sources are [default: a fresh one]
     #[arg(long, value_name = "NUMBER")]
     sample: Option<u64>,
@@ -73,6 +76,8 @@ struct Fate {
     mutant: Mutant,
     /// The runs in which it would decide otherwise than the source.
     decides_in: usize,
+    /// Where those runs came from.
+    reached_by: BTreeSet<(Level, Method)>,
     /// Those of them that were repeated with it, and those of these whose trace was another.
     tried: usize,
     changed: usize,
@@ -82,6 +87,7 @@ struct Fate {
 #[derive(Serialize)]
 struct Notice {
     level: Level,
+    method: Method,
     /// The name of the oracle, or `crash` or `liveness`.
     by: String,
 }
@@ -104,6 +110,7 @@ struct Score {
 /// A run that has passed without a mutant.
 struct Passed {
     script: Script,
+    method: Method,
     trace: (u64, u64),
     seconds: f64,
 }
@@ -112,6 +119,7 @@ struct Passed {
 #[derive(Default)]
 struct Deciding {
     count: usize,
+    methods: BTreeSet<(Level, Method)>,
     /// For each level, those with the most decisions for their time, the best first.
     best: BTreeMap<Level, Vec<(f64, Arc<Passed>)>>,
 }
@@ -122,12 +130,18 @@ struct Deciding {
 /// The sources could not be read, or their copy could not be built or run.
 pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
     let sample = options.sample.unwrap_or_else(|| cairn_sys::wall_ms() % 1_000_000_000);
-    let sites = sample::all_sites(&options.within)?;
+    let written = options.bugs.as_deref().map(sample::written).transpose()?.unwrap_or_default();
+    if options.count == 0 && written.is_empty() {
+        return Err("--count: 0; it must be at least 1, unless --bugs has a bug".into());
+    }
+    let mut sites = sample::all_sites(&options.within)?;
+    sites.retain(|site| !written.iter().flat_map(Mutant::sites).any(|other| other.overlaps(site)));
     if sites.is_empty() {
         return Err(format!("--in: no code that the simulator runs has a path that begins with {:?}", options.within));
     }
     let site_count = sites.len();
     let mut mutants = sample::draw(sites, sample, options.count as usize);
+    mutants.extend(written);
     eprintln!("this is sample {sample}, of {site_count} sites");
     let simulator = sample::build(&mut mutants)?;
 
@@ -145,7 +159,7 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
         let left = f64::from(options.cpu_seconds) - tallies.iter().map(|tally| tally.cpu_seconds).sum::<f64>();
         progress.show(&tallies, failures, &format!("{:.0} CPU seconds", left.max(0.0)));
         if done.symptom.is_none() {
-            note_decisions(&mut lock(&deciding), attempt.job.script, &done, options.tries as usize);
+            note_decisions(&mut lock(&deciding), attempt, &done, options.tries as usize);
             return Ok(());
         }
         let failing = &mut *lock(&failing);
@@ -176,13 +190,14 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
     Ok(codes.into_iter().max().unwrap_or(0))
 }
 
-fn note_decisions(deciding: &mut BTreeMap<String, Deciding>, script: Script, done: &Done, tries: usize) {
-    let level = script.level();
-    let passed = Arc::new(Passed { script, trace: done.trace, seconds: done.seconds });
+fn note_decisions(deciding: &mut BTreeMap<String, Deciding>, attempt: Attempt, done: &Done, tries: usize) {
+    let (level, method) = (attempt.job.script.level(), attempt.method);
+    let passed = Arc::new(Passed { script: attempt.job.script, method, trace: done.trace, seconds: done.seconds });
     for (name, decisions) in done.marks.iter().filter(|(name, _)| name.starts_with(cairn_sim::record::mark::GENERATED))
     {
         let runs = deciding.entry(name.clone()).or_default();
         runs.count += 1;
+        runs.methods.insert((level, method));
         let (best, rate) = (runs.best.entry(level).or_default(), *decisions as f64 / done.seconds);
         best.insert(best.partition_point(|(other, _)| *other >= rate), (rate, passed.clone()));
         best.truncate(if level == Level::Nodes { tries } else { tries * CHEAP_TRIES });
@@ -192,14 +207,15 @@ fn note_decisions(deciding: &mut BTreeMap<String, Deciding>, script: Script, don
 /// Tries the cheaper levels first.
 fn try_mutant(mutant: Mutant, runs: &Deciding, simulator: &Path) -> Result<Fate, String> {
     let pool = Pool::of(simulator, Mode { mutant: Some(mutant.name.clone().leak()), ..Mode::default() });
-    let mut fate = Fate { decides_in: runs.count, tried: 0, changed: 0, noticed: None, mutant };
+    let mut fate =
+        Fate { decides_in: runs.count, reached_by: runs.methods.clone(), tried: 0, changed: 0, noticed: None, mutant };
     for (_, without) in runs.best.values().flatten() {
         let cpu_max = Duration::from_secs_f64(without.seconds * HANG_FACTOR).max(HANG_MIN);
         let with = pool.run(&Job { cpu_max, ..Job::of(without.script.clone()) })?;
         fate.tried += 1;
         fate.changed += usize::from(with.trace != without.trace);
         if let Some(by) = with.symptom {
-            fate.noticed = Some(Notice { level: without.script.level(), by });
+            fate.noticed = Some(Notice { level: without.script.level(), method: without.method, by });
             break;
         }
     }

@@ -1,10 +1,11 @@
 //! Finds the places in a source file at which a mutant can be generated, and puts chosen ones behind switches.
 //!
 //! A switch is asked only when its mutant would decide otherwise than the source. So one run with all switches off shows which
-//! mutants could change that run at all. No edit adds a line, so the copy has the line numbers of the source.
+//! mutants could change that run at all. No drawn mutant adds a line, so the copy has the line numbers of the source.
 
 use std::ops::{Range, RangeInclusive};
 
+use cairn_sim::bugs::mutant::Edit;
 use serde::Serialize;
 use syn::spanned::Spanned;
 use syn::visit::{self, Visit};
@@ -46,11 +47,13 @@ pub enum Kind {
     Operand,
     /// `<` and `<=` change places, or `>` and `>=`.
     Bound,
+    /// A bug from the file of `--bugs`.
+    Written,
 }
 
 impl Kind {
-    /// In the order in which they can contain each other.
-    pub const ALL: [Self; 4] = [Self::Statement, Self::Condition, Self::Operand, Self::Bound];
+    /// Those that are drawn, in the order in which they can contain each other.
+    pub const DRAWN: [Self; 4] = [Self::Statement, Self::Condition, Self::Operand, Self::Bound];
 
     /// For tables.
     pub fn title(self) -> &'static str {
@@ -59,6 +62,7 @@ impl Kind {
             Self::Condition => "false condition",
             Self::Operand => "dropped operand",
             Self::Bound => "moved bound",
+            Self::Written => "written bug",
         }
     }
 }
@@ -90,6 +94,27 @@ enum Change {
     Constant(bool),
     /// The bytes of the operator.
     Comparison(Range<usize>),
+    /// The text that replaces it, as in `sim/bugs/mutants.toml`.
+    Written(Edit),
+}
+
+impl Site {
+    /// The place of an edit in the text of its file. `what` describes the bug.
+    ///
+    /// # Errors
+    /// The edit's old text does not occur exactly once.
+    pub fn of_edit(edit: &Edit, what: &str, text: &str) -> Result<Self, String> {
+        let bytes = edit.find(text)?;
+        let line = text[..bytes.start].matches('\n').count() + 1;
+        let (file, code, change) = (edit.file.clone(), what.to_owned(), Change::Written(edit.clone()));
+        // A written bug that does not compile is an error, so it needs no function.
+        Ok(Self { file, line, kind: Kind::Written, code, function: 0..=0, bytes, change })
+    }
+
+    /// Whether the two have code in common.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.file == other.file && self.bytes.start <= other.bytes.end && other.bytes.start <= self.bytes.end
+    }
 }
 
 /// All sites of a file, outside its tests, constants and macro calls.
@@ -250,6 +275,10 @@ pub fn plant(file: &str, text: &str, sites: &[(&str, &Site)]) -> String {
             Change::Comparison(operator) => {
                 edits.push((operator.clone(), 0, "), &(".to_owned()));
                 (format!("{mark}::compared({name:?}, {:?}, &(", &text[operator.clone()]), "))")
+            }
+            Change::Written(edit) => {
+                edits.push((site.bytes.clone(), 0, edit.behind(&format!("{mark}::decides({name:?})"))));
+                continue;
             }
         };
         edits.push((site.bytes.start..site.bytes.start, depth, opening));

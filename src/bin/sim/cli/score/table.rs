@@ -42,11 +42,17 @@ pub(super) fn print(score: &Score) {
         }
     }
 
-    println!("\n{:<18} {:>6} {:>7} {:>13} {:>8}", "mutants", "drawn", "decide", "change a run", "noticed");
-    for kind in Kind::ALL {
-        print_row(kind.title(), &Vec::from_iter(score.mutants.iter().filter(|fate| fate.mutant.site.kind == kind)));
+    println!("\n{:<18} {:>6} {:>7} {:>13} {:>8}", "mutants", "count", "decide", "change a run", "noticed");
+    let (written, drawn): (Vec<_>, Vec<_>) = score.mutants.iter().partition(|it| it.mutant.site.kind == Kind::Written);
+    if !drawn.is_empty() {
+        for kind in Kind::DRAWN {
+            print_row(kind.title(), &Vec::from_iter(drawn.iter().copied().filter(|it| it.mutant.site.kind == kind)));
+        }
+        print_row("all drawn", &drawn);
     }
-    print_row("all", &Vec::from_iter(&score.mutants));
+    if !written.is_empty() {
+        print_row(Kind::Written.title(), &written);
+    }
 
     let Score { sample, sites, from, methods, .. } = score;
     let runs: u64 = methods.iter().map(|tally| tally.runs).sum();
