@@ -152,6 +152,17 @@ fn a_search_reaches_new_features_by_varying_what_it_has_kept() {
 }
 
 #[test]
+fn a_search_for_all_marks_names_those_that_it_has_missed() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
+    sim.args("--level core search --for 1ms --from 1 --jobs 1 --all-marks".split(' ')).current_dir(&folder);
+    let output = sim.output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(output.status.code(), Some(14), "{text}");
+    assert!(text.lines().any(|line| line.starts_with("never: ") && line.contains("a run was paused")), "{text}");
+}
+
+#[test]
 fn a_run_that_panics_outside_the_nodes_keeps_its_record() {
     // Clients that have no key to choose from panic.
     let case = Case { seed: 1, plan: Plan { clients: 1, operations: 5, keys: 0, ..Plan::quiet(3) } };
@@ -188,6 +199,7 @@ fn a_mistake_is_refused_before_anything_runs() {
     };
     assert!(refusal("sweep --count 1 --jobs 0").contains("--jobs"));
     assert!(refusal("sweep --count 2 --from 18446744073709551615").contains("would end after"));
+    assert!(refusal("score --count 0").contains("at least 1"));
     assert!(refusal("search --for soon").contains("soon"));
     assert!(refusal("search --for 1s --out /dev/null/cases").contains("make /dev/null/cases"));
     assert!(refusal("sweep --count 1 --json no/report.json").contains("write no/report.json"));

@@ -7,16 +7,20 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use cairn_sim::bugs::known;
+use cairn_sim::record::mark::MARKS;
 use cairn_sim::run::job::Done;
 use cairn_sim::run::script::{Level, Script};
 use cairn_sim::search::{Attempt, Search, Settings, Tally};
 use serde::Serialize;
 
 use super::child::Pool;
+use super::sweep::MARK_MISSED;
 use super::{JOBS_MAX, SHRINKING, Setting, cases, check_writable, cores, interrupt, lock, write_json};
 
 /// A search ends early once it has found so many different failures.
 const FAILURES_MAX: usize = 20;
+/// With `--all-marks`, it may last so many times as long.
+const OVERTIME: u32 = 3;
 const SEARCH_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// The options of `sim search`.
@@ -31,6 +35,9 @@ pub struct Options {
     /// Learn nothing, and run only fresh plans
     #[arg(long)]
     plain: bool,
+    /// Fail unless every mark is hit; while one is missing, the search may take three times as long
+    #[arg(long)]
+    all_marks: bool,
     /// Number of parallel runs
     #[arg(long, default_value_t = cores() as u64, value_parser = clap::value_parser!(u64).range(1..=JOBS_MAX))]
     jobs: u64,
@@ -87,9 +94,14 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
     let (outcome, progress) = (Mutex::new(Outcome { from, ..Outcome::default() }), Progress::new());
 
     interrupt::watch();
+    let left = |outcome: &Outcome| {
+        let is_overtime = options.all_marks && began.elapsed() >= options.span && !outcome.missing().is_empty();
+        (options.span * if is_overtime { OVERTIME } else { 1 }).saturating_sub(began.elapsed())
+    };
     let goes_on = |search: &Search| {
-        let has_time = began.elapsed() < options.span || search.tallies().iter().all(|tally| tally.runs == 0);
-        has_time && !interrupt::has_come() && lock(&outcome).failures.len() < FAILURES_MAX
+        let outcome = lock(&outcome);
+        let has_time = !left(&outcome).is_zero() || search.tallies().iter().all(|tally| tally.runs == 0);
+        has_time && !interrupt::has_come() && outcome.failures.len() < FAILURES_MAX
     };
     drive(&search, &Pool::new(setting.mode), options.jobs, &goes_on, &|attempt, done| {
         let tallies = lock(&search).tallies();
@@ -98,8 +110,8 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
             progress.clear();
             println!("{}\nreproduce with: {}", failure.found.1.text, setting.command("run", &failure.case));
         }
-        let left = options.span.saturating_sub(began.elapsed());
-        progress.show(&tallies, outcome.failures.len(), &format!("{} s", left.as_secs()));
+        let marks = if options.all_marks { format!("{} marks and ", outcome.missing().len()) } else { String::new() };
+        progress.show(&tallies, outcome.failures.len(), &format!("{marks}{} s", left(outcome).as_secs()));
         Ok(())
     })?;
     progress.clear();
@@ -110,8 +122,16 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
         write_json(path, outcome)?;
     }
     outcome.print();
+    let misses_marks = options.all_marks && !outcome.missing().is_empty();
+    if misses_marks {
+        println!("never: {}", outcome.missing().join("; "));
+    }
     let Some(Failure { case, found: (script, _), .. }) = outcome.failures.first() else {
-        return Ok(if interrupt::has_come() { interrupt::STATUS } else { 0 });
+        return Ok(match (interrupt::has_come(), misses_marks) {
+            (true, _) => interrupt::STATUS,
+            (false, true) => MARK_MISSED,
+            (false, false) => 0,
+        });
     };
     if !interrupt::has_come() {
         let out = case.with_file_name(format!("{}-small.json", case.file_stem().unwrap_or_default().display()));
@@ -172,6 +192,11 @@ impl Outcome {
         Ok(Some(self.failures.push_mut(Failure { symptom, verdict, case, runs: 1, found: (attempt.job.script, done) })))
     }
 
+    /// The marks that no run has hit.
+    fn missing(&self) -> Vec<&str> {
+        MARKS.iter().copied().filter(|name| !self.marks.contains_key(*name)).collect()
+    }
+
     fn print(&self) {
         println!("{:<8} {:<10} {:>8} {:>12} {:>13}", "level", "plans", "runs", "CPU seconds", "new features");
         for Tally { level, method, runs, cpu_seconds, features } in &self.methods {
@@ -185,7 +210,8 @@ impl Outcome {
             println!("failed: {symptom}, in {runs} of the runs; the first is {}", case.display());
         }
         let failed = if self.failures.is_empty() { "no run failed" } else { "some runs failed" };
-        println!("a search from {} for {:.0} s: {failed}", self.from, self.real_seconds);
+        let marks = format!("{} of {} marks", MARKS.len() - self.missing().len(), MARKS.len());
+        println!("a search from {} for {:.0} s has hit {marks}: {failed}", self.from, self.real_seconds);
     }
 }
 

@@ -159,7 +159,12 @@ pub fn seek_missing_marks(outcome: &mut Outcome, jobs: usize, setting: Setting) 
     let pool = Pool::new(setting.mode);
     let seeds = outcome.from..outcome.from + outcome.seeds / SEEDS_PER_STORED_ROUND;
     let outcome = Mutex::new(outcome);
-    let runs = seeds.flat_map(|seed| aim::names().map(move |name| (seed, name)));
+    let runs = seeds.flat_map(|seed| aim::names().map(move |name| (seed, name))).inspect(|(seed, name)| {
+        let missing = lock(&outcome).missing().len();
+        if missing > 0 && Some(*name) == aim::names().next() {
+            eprintln!("{missing} marks are missing, so the stored plans run under seed {seed}");
+        }
+    });
     let runs = runs.take_while(|_| !interrupt::has_come() && !lock(&outcome).missing().is_empty());
     let each = |(seed, name)| {
         let setting = Setting { mode: Mode { aim: Some(name), ..setting.mode }, ..setting };
