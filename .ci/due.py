@@ -5,7 +5,10 @@
 """
 
 import argparse
+import fcntl
+import os
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -37,36 +40,57 @@ def main() -> None:
     arguments = parser.parse_args()
 
     parts = subprocess.run([LONG, "--names"], stdout=subprocess.PIPE, text=True, check=True).stdout.split()
-    passes = read_record(RECORD.read_text(), parts)
-    if arguments.passed:
-        part, seconds = arguments.passed
-        passes[part] = Pass(datetime.now(UTC).strftime("%Y-%m-%dT%H:%MZ"), int(seconds))
-        RECORD.write_text(record_text(passes))
-    elif arguments.due:
+    # Parts may end at the same time. Each replaces the record, so the lock is on this script.
+    with open(__file__) as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        passes = read_record(RECORD.read_text() if RECORD.exists() else "", parts)
+        if arguments.passed:
+            part, seconds = arguments.passed
+            passes[part] = Pass(datetime.now(UTC).strftime("%Y-%m-%dT%H:%MZ"), int(seconds))
+            RECORD.with_suffix(".new").write_text(record_text(passes))
+            RECORD.with_suffix(".new").replace(RECORD)
+            return
+    if arguments.due:
         for part in most_overdue_first(passes):
             last = passes[part]
             print(f"{part:<12} passed at {last.when}, in {last.seconds} s" if last.when else f"{part:<12} no record")
     else:
-        outcomes = run_due(passes, arguments.budget, lambda part: subprocess.run([LONG, part]).returncode == 0)
+        if os.environ.get("STEPS"):
+            parser.error("a part passes only with all its steps, so unset STEPS")
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
+        outcomes = run_due(passes, arguments.budget, run_part)
         for outcome, named in outcomes.items():
             print(f"{outcome}: {' '.join(named) or 'none'}")
+        if "interrupted" in outcomes:
+            sys.exit(130)
         if not outcomes["passed"] and not outcomes["failed"]:
             shortest = min(last.seconds for last in passes.values())
             sys.exit(f"error: no part fits into {arguments.budget} s; the shortest takes {shortest} s")
         sys.exit(1 if outcomes["failed"] else 0)
 
 
+def run_part(part: str) -> bool:
+    """Returns whether it has passed. An interrupt ends all its processes."""
+    with subprocess.Popen([LONG, part], start_new_session=True) as process:
+        try:
+            return process.wait() == 0
+        except KeyboardInterrupt:
+            os.killpg(process.pid, signal.SIGTERM)
+            raise
+
+
 def parse_budget(text: str) -> int:
-    match = re.fullmatch(r"([1-9][0-9]{0,3})([mh])", text)
-    if match is None:
-        raise argparse.ArgumentTypeError(f"'{text}' is not from 1 to 9999 minutes or hours, such as 45m or 8h")
-    return int(match[1]) * (60 if match[2] == "m" else 3600)
+    match = re.fullmatch(r"(?:([0-9]{1,4})h)?(?:([0-9]{1,4})m)?", text)
+    seconds = int(match[1] or 0) * 3600 + int(match[2] or 0) * 60 if match else 0
+    if seconds == 0:
+        raise argparse.ArgumentTypeError(f"'{text}' is not from 1 to 9999 minutes or hours, such as 45m or 1h30m")
+    return seconds
 
 
 def read_record(text: str, parts: list[str]) -> dict[str, Pass]:
     """Has an entry for each of the parts, and forgets those that no longer exist."""
     passes = {part: Pass() for part in parts}
-    for number, line in enumerate(text.splitlines(), start=1):
+    for number, line in enumerate(text.rstrip().splitlines(), start=1):
         match = re.fullmatch(r"(\S+)\t(\S+)\t([0-9]+)", line)
         if match is None:
             sys.exit(f"error: line {number} of .ci/passed.tsv is not a part, a time and seconds: {line!r}")
@@ -88,15 +112,22 @@ def run_due(
 ) -> dict[str, list[str]]:
     """Skips each part that would not end within the budget. A failure stops no other part."""
     outcomes: dict[str, list[str]] = {"passed": [], "failed": [], "no time for": []}
-    end = clock() + budget
+    began = clock()
     for part in most_overdue_first(passes):
-        if clock() + passes[part].seconds > end:
+        if int(clock() - began) + passes[part].seconds > budget:
             outcomes["no time for"].append(part)
-        else:
-            print(f"\n======> {part}", flush=True)
+            continue
+        print(f"\n======> {part}", flush=True)
+        try:
             outcomes["passed" if run(part) else "failed"].append(part)
+        except KeyboardInterrupt:
+            return outcomes | {"interrupted": [part]}
     return outcomes
 
 
 if __name__ == "__main__":
-    main()
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+    try:
+        main()
+    except OSError as error:
+        sys.exit(f"error: {error}")

@@ -29,6 +29,14 @@ class Due(unittest.TestCase):
         self.assertEqual(ran, ["new", "old", "short"])
         self.assertEqual(outcomes, {"passed": ["new", "short"], "failed": ["old"], "no time for": ["long", "recent"]})
 
+    def test_a_part_may_take_the_whole_budget_and_an_interrupt_ends_the_round(self) -> None:
+        def run(part: str) -> bool:
+            raise KeyboardInterrupt
+
+        with contextlib.redirect_stdout(io.StringIO()):
+            outcomes = due.run_due({"a": Pass(), "b": Pass()}, due.parse_budget("20m"), run, iter([0, 0.1]).__next__)
+        self.assertEqual(outcomes, {"passed": [], "failed": [], "no time for": [], "interrupted": ["a"]})
+
     def test_the_record_keeps_only_passes_of_parts_that_exist(self) -> None:
         kept = "api\t2027-01-01T10:00Z\t30\n"
         passes = due.read_record(kept + "gone\t2027-01-01T10:00Z\t5\n", ["api", "new"])
