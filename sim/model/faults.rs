@@ -66,7 +66,7 @@ impl Act {
 }
 
 /// Whether the model supports a fault: it covers the faults that consensus is designed to tolerate.
-fn is_modelled(fault: &Fault) -> bool {
+pub(crate) fn is_modelled(fault: &Fault) -> bool {
     matches!(
         fault,
         Fault::Kill { .. }

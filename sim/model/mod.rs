@@ -28,6 +28,7 @@ use self::checks::Checks;
 use self::clients::Client;
 use self::disk::Disk;
 use self::faults::Act;
+pub(crate) use self::faults::is_modelled;
 pub use self::faults::plan;
 use self::links::Links;
 use self::member::{Done, Member, Queue};

@@ -113,13 +113,20 @@ impl Script {
         }
     }
 
-    /// Checks what a user may have written into the parts that are not its plan.
+    /// Checks what a user may have written, except for the bounds of its plan.
     ///
     /// # Errors
     /// It cannot be run.
     pub fn check(&self) -> Result<(), String> {
         match self {
-            Self::Core(_) => Ok(()),
+            Self::Core(Case { plan, .. }) => {
+                for (_, fault) in &plan.faults {
+                    if !model::is_modelled(fault) || fault.places().iter().any(|node| *node >= plan.nodes) {
+                        return Err(format!("{fault:?} needs whole nodes, and the level is core"));
+                    }
+                }
+                Ok(())
+            }
             Self::Control(plan) => plan.check(),
             Self::Nodes(script) if !script.branches.is_sorted_by_key(|branch| branch.at) => {
                 Err("the branches must be sorted by time".into())

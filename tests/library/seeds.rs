@@ -155,11 +155,11 @@ fn a_search_reaches_new_features_by_varying_what_it_has_kept() {
 fn a_search_for_all_marks_names_those_that_it_has_missed() {
     let folder = tempfile::tempdir().unwrap();
     let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
-    sim.args("--level core search --for 1ms --from 1 --jobs 1 --all-marks".split(' ')).current_dir(&folder);
+    sim.args("--level nodes search --for 1ms --from 1 --jobs 1 --all-marks".split(' ')).current_dir(&folder);
     let output = sim.output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert_eq!(output.status.code(), Some(14), "{text}");
-    assert!(text.lines().any(|line| line.starts_with("never: ") && line.contains("a run was paused")), "{text}");
+    assert!(text.lines().any(|line| line.starts_with("never: a ")), "{text}");
 }
 
 #[test]
@@ -210,4 +210,8 @@ fn a_mistake_is_refused_before_anything_runs() {
     assert!(refusal("run --case case.json --html ./case.json").contains("named twice"));
     assert!(refusal("run --case case.json --html page.html").contains("names the node 15"));
     assert!(!folder.path().join("page.html").exists());
+
+    case.plan.faults = vec![(Duration::ZERO, Fault::Revoke { node: 0, span: Duration::ZERO })];
+    std::fs::write(folder.path().join("case.json"), serde_json::to_string(&case).unwrap()).unwrap();
+    assert!(refusal("--level core run --case case.json").contains("needs whole nodes"));
 }

@@ -17,6 +17,9 @@ use super::{Files, SHRINKING, Setting, case_file, check_writable, child, interru
 const KNOWN_SEEDS: u64 = 100;
 
 fn find_case(seed: Option<u64>, case: Option<&Path>, setting: Setting) -> Result<Script, String> {
+    if let (Some(path), Some(aim)) = (case, setting.mode.aim) {
+        eprintln!("warning: {} has its own plan, so --aim {aim} is ignored", path.display());
+    }
     match case {
         Some(path) => case_file::read(path, setting.level),
         None => Ok(setting.script(seed.unwrap_or_default())),
@@ -206,11 +209,13 @@ pub fn shrink_to_file(
 ) -> Result<i32, String> {
     let script = find_case(seed, case, setting)?;
     let seed = seed.or(script.parts().map(|(seed, _)| seed));
-    let default_out = match (seed, case.and_then(Path::file_stem)) {
-        (Some(seed), _) => format!("case-{seed}.json"),
-        (None, stem) => format!("{}-small.json", stem.unwrap_or_default().display()),
+    let of_seed = seed.map(|seed| PathBuf::from(format!("case-{seed}.json")));
+    let default_out = match (of_seed, case.and_then(Path::file_stem)) {
+        // Edited cases keep their seed, so the file may be this case or another.
+        (Some(path), stem) if stem.is_none() || !path.exists() => path,
+        (_, stem) => format!("{}-small.json", stem.unwrap_or_default().display()).into(),
     };
-    let out = out.unwrap_or(default_out.into());
+    let out = out.unwrap_or(default_out);
     check_writable(&out)?;
     // Runs of the control plane are a hundred times cheaper.
     let runs = runs.unwrap_or(if script.level() == Level::Control { 5_000 } else { 400 });

@@ -9,6 +9,7 @@ mod cases;
 mod child;
 mod copy;
 mod interrupt;
+mod output;
 mod panics;
 mod report;
 mod score;
@@ -27,6 +28,9 @@ use cairn_sim::run::Mode;
 use cairn_sim::run::script::{Level, Script};
 use clap::builder::{PossibleValuesParser, RangedU64ValueParser, TypedValueParser as _};
 use clap::{Parser, Subcommand};
+
+use self::output::check_writable;
+pub use self::output::{write, write_json};
 
 /// How long a sweep or a search spends shrinking its first failure.
 const SHRINKING: Duration = Duration::from_secs(60);
@@ -140,7 +144,7 @@ enum Command {
         /// The seed to run
         #[arg(long, required_unless_present = "case", conflicts_with = "case")]
         seed: Option<u64>,
-        /// Run a case file written by `shrink` instead of a seed
+        /// Run a case file instead of a seed
         #[arg(long)]
         case: Option<PathBuf>,
         /// Print every event to standard error
@@ -155,7 +159,7 @@ enum Command {
         /// The seed to replay
         #[arg(long, required_unless_present = "case", conflicts_with = "case")]
         seed: Option<u64>,
-        /// Replay a case file written by `shrink` instead of a seed
+        /// Replay a case file instead of a seed
         #[arg(long)]
         case: Option<PathBuf>,
         /// Stop at this time, in virtual seconds, or at this event, as in #1234
@@ -197,7 +201,7 @@ enum Command {
         /// Maximum number of candidate plans to try [default: 400; 5000 for the control plane]
         #[arg(long)]
         runs: Option<usize>,
-        /// Keep the smallest case so far in this file [default: case-SEED.json]
+        /// Keep the smallest case so far in this file [default: case-SEED.json; for a --case NAME.json, NAME-small.json if that exists or the case has no seed]
         #[arg(long)]
         out: Option<PathBuf>,
     },
@@ -303,34 +307,6 @@ pub fn run() -> i32 {
     }
 }
 
-/// Writes a value as JSON.
-///
-/// # Errors
-/// The file could not be written.
-pub fn write_json(path: &Path, value: &impl serde::Serialize) -> Result<(), String> {
-    write(path, serde_json::to_string_pretty(value).expect("numbers and names become JSON") + "\n")
-}
-
-/// Writes text to a file.
-///
-/// # Errors
-/// The file could not be written.
-pub fn write(path: &Path, text: String) -> Result<(), String> {
-    std::fs::write(path, text).map_err(|error| format!("write {}: {error}", path.display()))
-}
-
-/// Fails before a long run if its result could not be written. Changes no file.
-fn check_writable(path: &Path) -> Result<(), String> {
-    let exists = path.symlink_metadata().is_ok();
-    // Opening a pipe would wait for its reader, and closing it would end the reader's input.
-    if exists && !path.is_file() && !path.is_dir() {
-        return Ok(());
-    }
-    let opened = std::fs::OpenOptions::new().append(true).create(true).open(path);
-    let checked = opened.and_then(|_| if exists { Ok(()) } else { std::fs::remove_file(path) });
-    checked.map_err(|error| format!("write {}: {error}", path.display()))
-}
-
 fn check_outputs(command: &Command) -> Result<(), String> {
     let outputs = match command {
         Command::Run { case, files: Files { save, html, history }, .. } => {
@@ -427,6 +403,7 @@ fn only_whole(command: &Command, setting: Setting) -> Result<Setting, String> {
         _ if is_control && setting.mode.aim.is_some() => {
             return Err("the control plane has no stored plans: leave out --aim or --level".into());
         }
+        Command::Search(options) if options.all_marks => "--all-marks",
         Command::Run { files: Files { html: Some(_), .. }, .. } => "--html",
         Command::Run { files: Files { history: Some(_), .. }, .. } => "--history",
         Command::Real(_) => "real",
@@ -498,8 +475,10 @@ fn sweep(
     if all_marks {
         sweep::seek_missing_marks(&mut outcome, jobs, setting)?;
     }
-    json.map_or(Ok(()), |path| write_json(&path, &outcome))?;
+    // The file comes first, because the reader of the output may leave early.
+    let written = json.map_or(Ok(()), |path| write_json(&path, &outcome));
     outcome.print(jobs, all_marks);
+    written?;
     if let Some(first) = outcome.failures.first()
         && !interrupt::has_come()
     {

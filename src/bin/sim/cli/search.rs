@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -37,7 +37,7 @@ pub struct Options {
     plain: bool,
     /// Fail unless every mark is hit; while one is missing, the search may take three times as long
     #[arg(long)]
-    all_marks: bool,
+    pub(super) all_marks: bool,
     /// Number of parallel runs
     #[arg(long, default_value_t = cores() as u64, value_parser = clap::value_parser!(u64).range(1..=JOBS_MAX))]
     jobs: u64,
@@ -106,9 +106,10 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
     drive(&search, &Pool::new(setting.mode), options.jobs, &goes_on, &|attempt, done| {
         let tallies = lock(&search).tallies();
         let outcome = &mut *lock(&outcome);
-        if let Some(failure) = outcome.add(attempt, done, options)? {
+        if let Some(Failure { case, found: (script, done), .. }) = outcome.add(attempt, done, options) {
             progress.clear();
-            println!("{}\nreproduce with: {}", failure.found.1.text, setting.command("run", &failure.case));
+            let how = save(case, script, setting);
+            println!("{}\n{how}", done.text);
         }
         let marks = if options.all_marks { format!("{} marks and ", outcome.missing().len()) } else { String::new() };
         progress.show(&tallies, outcome.failures.len(), &format!("{marks}{} s", left(outcome).as_secs()));
@@ -118,10 +119,14 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
 
     let outcome = &mut *lock(&outcome);
     (outcome.methods, outcome.real_seconds) = (lock(&search).tallies(), began.elapsed().as_secs_f64());
-    if let Some(path) = &options.json {
-        write_json(path, outcome)?;
-    }
+    let written = options.json.as_deref().map_or(Ok(()), |path| write_json(path, outcome));
     outcome.print();
+    match written {
+        Err(why) if outcome.failures.is_empty() => return Err(why),
+        // The exit status is that of the failure.
+        Err(why) => eprintln!("error: {why}"),
+        Ok(()) => {}
+    }
     let misses_marks = options.all_marks && !outcome.missing().is_empty();
     if misses_marks {
         println!("never: {}", outcome.missing().join("; "));
@@ -137,14 +142,23 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
         let out = case.with_file_name(format!("{}-small.json", case.file_stem().unwrap_or_default().display()));
         println!("\nshrinking {} for up to {} s:", case.display(), SHRINKING.as_secs());
         match cases::shrink_briefly(script.clone(), &|small| drop(write_json(&out, small)), setting.mode)? {
-            Some((small, _)) => {
-                write_json(&out, &small)?;
-                println!("reproduce with: {}", setting.command("run", &out));
-            }
+            Some((small, _)) => println!("{}", save(&out, &small, setting)),
             None => println!("it passes when it runs again; something may have killed its process"),
         }
     }
     Ok(outcome.failures.iter().map(|failure| failure.found.1.code).max().unwrap_or(0))
+}
+
+/// Writes a case, and says how to run it. No search can be repeated, so that text has the case if its file has not.
+fn save(path: &Path, script: &Script, setting: Setting) -> String {
+    let command = setting.command("run", path);
+    match write_json(path, script) {
+        Ok(()) => format!("reproduce with: {command}"),
+        Err(why) => {
+            let case = serde_json::to_string(script).expect("numbers and names become JSON");
+            format!("error: {why}\nput the next line into that file, and reproduce with: {command}\n{case}")
+        }
+    }
 }
 
 /// Runs what a search proposes in `jobs` processes, for as long as `goes_on`. `on_done` gets each result after the search.
@@ -175,21 +189,21 @@ pub fn drive(
 
 impl Outcome {
     /// Returns the failure if it is of a new kind.
-    fn add(&mut self, attempt: Attempt, done: Done, options: &Options) -> Result<Option<&Failure>, String> {
+    fn add(&mut self, attempt: Attempt, done: Done, options: &Options) -> Option<&Failure> {
         for (name, count) in &done.marks {
             *self.marks.entry(name.clone()).or_default() += count;
         }
-        let Some(symptom) = done.symptom.clone() else { return Ok(None) };
+        let symptom = done.symptom.clone()?;
         if let Some(same) = self.failures.iter_mut().find(|failure| failure.found.1.signature() == done.signature()) {
             same.runs += 1;
-            return Ok(None);
+            return None;
         }
         // An earlier search with this seed may have left cases that are still needed.
-        let paths = (1..).map(|number| options.out.join(format!("case-{}-{number}.json", self.from)));
-        let case = paths.into_iter().find(|path| path.symlink_metadata().is_err()).expect("numbers do not end");
-        write_json(&case, &attempt.job.script)?;
+        let numbers = self.failures.len() + 1..;
+        let mut paths = numbers.map(|number| options.out.join(format!("case-{}-{number}.json", self.from)));
+        let case = paths.find(|path| path.symlink_metadata().is_err()).expect("numbers do not end");
         let verdict = done.verdict.clone();
-        Ok(Some(self.failures.push_mut(Failure { symptom, verdict, case, runs: 1, found: (attempt.job.script, done) })))
+        Some(self.failures.push_mut(Failure { symptom, verdict, case, runs: 1, found: (attempt.job.script, done) }))
     }
 
     /// The marks that no run has hit.
@@ -208,6 +222,9 @@ impl Outcome {
         }
         for Failure { symptom, case, runs, .. } in &self.failures {
             println!("failed: {symptom}, in {runs} of the runs; the first is {}", case.display());
+        }
+        if interrupt::has_come() {
+            println!("a signal to the search or to one of its runs has ended it");
         }
         let failed = if self.failures.is_empty() { "no run failed" } else { "some runs failed" };
         let marks = format!("{} of {} marks", MARKS.len() - self.missing().len(), MARKS.len());

@@ -164,7 +164,7 @@ pub fn run(options: &Options, setting: Setting) -> Result<i32, String> {
         }
         let failing = &mut *lock(&failing);
         let path = simulator.with_file_name(format!("case-{sample}-{}.json", failing.len() + 1));
-        write_json(&path, &attempt.job.script)?;
+        write_json(&path, &attempt.job.script).map_err(|why| format!("{why}; it has failed with {}", done.text))?;
         failing.push((path, done.code));
         Ok(())
     })?;
