@@ -1,7 +1,6 @@
 //! Shares the CPU time of a search among its levels, and within a level among the methods.
 //!
-//! Each has a fixed part, so that none starves. The rest goes to those that have lately found most for their time. A level's
-//! finds count in proportion to all that it has found, because the levels have very different numbers of features.
+//! Each has a fixed part, so that none starves. The rest goes to those that have lately found most for their time.
 
 use serde::Serialize;
 
@@ -9,7 +8,7 @@ use super::{Settings, Tally};
 use crate::run::script::Level;
 
 /// The part of a level's time that each of its methods gets at least.
-const METHOD_FLOOR: f64 = 0.15;
+const METHOD_FLOOR: f64 = 0.05;
 /// A find counts half as much after its method has had so many more CPU seconds.
 const HALF_LIFE: f64 = 20.0;
 
@@ -27,12 +26,12 @@ pub enum Method {
     Continued,
 }
 
-/// The part of all time that a level gets at least. Only whole nodes run half of the product.
+/// The part of all time that a level gets at least. More than half of the mutants that a search reaches need whole nodes.
 fn floor(level: Level) -> f64 {
     match level {
         Level::Core => 0.03,
-        Level::Control => 0.17,
-        Level::Nodes => 0.5,
+        Level::Control => 0.1,
+        Level::Nodes => 0.7,
     }
 }
 
@@ -73,9 +72,10 @@ impl Budget {
                 Level::Nodes if settings.aim.is_none() => {
                     &[Method::Fresh, Method::Stored, Method::Mutated, Method::Continued]
                 }
-                // A run of the core does not say when it has reached a feature.
-                Level::Core => &[Method::Fresh, Method::Mutated],
-                Level::Control | Level::Nodes => &[Method::Fresh, Method::Mutated, Method::Continued],
+                // At the cheaper levels, mutation finds less than fresh scripts do. A run of the core cannot be continued.
+                Level::Core => &[Method::Fresh],
+                Level::Control => &[Method::Fresh, Method::Continued],
+                Level::Nodes => &[Method::Fresh, Method::Mutated, Method::Continued],
             };
             for method in methods.iter().copied() {
                 let tally = Tally { level, method, runs: 0, cpu_seconds: 0.0, features: 0 };
@@ -93,10 +93,8 @@ impl Budget {
     pub(super) fn choose(&self) -> (Level, Method) {
         let levels = Level::ALL.into_iter().filter(|level| self.of(*level).next().is_some());
         let levels = levels.map(|level| {
-            let features: u64 = self.of(level).map(|arm| arm.tally.features).sum();
-            let best = self.of(level).map(Arm::rate).fold(0.0, f64::max);
-            let (spent, rate) = (self.of(level).map(Arm::spent).sum(), best / (features + 1) as f64);
-            Claim { of: level, spent, floor: floor(level), rate }
+            let rate = self.of(level).map(Arm::rate).fold(0.0, f64::max);
+            Claim { of: level, spent: self.of(level).map(Arm::spent).sum(), floor: floor(level), rate }
         });
         let level = most_behind(levels.collect());
         let claim =
@@ -156,7 +154,7 @@ mod tests {
     use super::*;
 
     /// The share of the time that each method of the control plane gets, if they find so much in each run.
-    fn shares(finds: [u64; 3]) -> Vec<f64> {
+    fn shares(finds: [u64; 2]) -> Vec<f64> {
         let mut budget = Budget::new(&Settings { from: 0, levels: vec![Level::Control], learns: true, aim: None });
         for _ in 0..3_000 {
             let (level, method) = budget.choose();
@@ -170,8 +168,8 @@ mod tests {
     #[test]
     fn the_method_that_finds_most_gets_most_time_and_none_starves() {
         let is_near =
-            |shares: Vec<f64>, expected: [f64; 3]| shares.iter().zip(expected).all(|(a, b)| (a - b).abs() < 0.03);
-        assert!(is_near(shares([5, 5, 5]), [0.35, 0.35, 0.35]));
-        assert!(is_near(shares([0, 0, 9]), [0.15, 0.15, 0.7]));
+            |shares: Vec<f64>, expected: [f64; 2]| shares.iter().zip(expected).all(|(a, b)| (a - b).abs() < 0.03);
+        assert!(is_near(shares([5, 5]), [0.5, 0.5]));
+        assert!(is_near(shares([0, 9]), [0.05, 0.95]));
     }
 }

@@ -204,11 +204,8 @@ impl Known {
 
 fn vary(kept: &Kept, moment: u32, method: Method, rng: &mut RngStream) -> Script {
     match (&kept.script, method) {
-        (Script::Core(case), _) => Script::Core(nodes::mutate_core(case.clone(), rng)),
-        (Script::Control(plan), Method::Continued) => {
-            Script::Control(control::continue_from(plan.clone(), moment, rng))
-        }
-        (Script::Control(plan), _) => Script::Control(control::mutate(plan.clone(), moment, rng)),
+        (Script::Core(_), _) => unreachable!("the budget gives the core only fresh scripts"),
+        (Script::Control(plan), _) => Script::Control(control::continue_from(plan.clone(), moment, rng)),
         (Script::Nodes(script), Method::Continued) => {
             Script::Nodes(nodes::continue_from(script.clone(), moment, &kept.reach, rng))
         }

@@ -1,4 +1,4 @@
-//! Variations of a script of whole nodes or of the core. They keep to what a seed could draw, because the oracles know only
+//! Variations of a script of whole nodes. They keep to what a seed could draw, because the oracles know only
 //! those plans: a fault that needs a special cluster is never added, and a plan that needs its faults keeps them.
 
 use std::time::Duration;
@@ -11,7 +11,6 @@ use crate::plan::{Plan, draw, limits};
 use crate::record::reach::Reach;
 use crate::run::LOAD_MIN;
 use crate::run::script::{Branch, NodesScript};
-use crate::run::shrink::Case;
 
 /// Variations of variations would otherwise grow without end.
 const FAULTS_MAX: usize = 60;
@@ -76,14 +75,6 @@ pub(super) fn mutate(mut script: NodesScript, reach: &Reach, rng: &mut RngStream
     script
 }
 
-pub(super) fn mutate_core(mut case: Case, rng: &mut RngStream) -> Case {
-    case.seed = rng.bits() >> 32;
-    for _ in 0..rng.range(0, 3) {
-        change_fault(&mut case.plan, rng);
-    }
-    case
-}
-
 /// Whether faults may be added and changed. A wrong disk is detected, and a failover timed, only if nothing interferes.
 fn takes_faults(script: &NodesScript) -> bool {
     let is_misled = script.plan.faults.iter().any(|(_, fault)| matches!(fault, Fault::WrongDisk { .. }));
@@ -120,6 +111,7 @@ mod tests {
     use crate::record::trace::Stop;
     use crate::run::Mode;
     use crate::run::script::Script;
+    use crate::run::shrink::Case;
 
     #[test]
     fn a_continued_run_is_the_same_until_its_moment_and_then_differs() {

@@ -148,7 +148,7 @@ fn a_search_reaches_new_features_by_varying_what_it_has_kept() {
         search.learn(&attempt, &done);
     }
     let finding = search.tallies().into_iter().filter(|tally| tally.features > 0);
-    assert_eq!(Vec::from_iter(finding.map(|tally| tally.method)), [Method::Fresh, Method::Mutated, Method::Continued]);
+    assert_eq!(Vec::from_iter(finding.map(|tally| tally.method)), [Method::Fresh, Method::Continued]);
 }
 
 #[test]
