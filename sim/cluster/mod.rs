@@ -22,6 +22,7 @@ use cairn_model::ids::{Address, NodeId};
 use cairn_model::limits::KEYS_QUOTA;
 use cairn_model::proto::etcdserverpb::ResponseHeader;
 use cairn_node::{NodeBuilder, Offer, Origin};
+use cairn_raft::core::Flow;
 use cairn_sdk::client::Client;
 use cairn_state::machine::StateReader;
 use futures_util::StreamExt as _;
@@ -378,7 +379,7 @@ impl Cluster {
             }
             let is_leaving = condemned.iter().any(|it| Some(it.id) == member.id());
             let is_sound =
-                member.id().is_some_and(|id| !self.awaits_slow_snapshot(id)) && !member.is_rotten() && !is_leaving;
+                member.id().is_some_and(|id| !self.catches_up_slowly(id)) && !member.is_rotten() && !is_leaving;
             let until = member.host.up_since().filter(|_| is_sound).unwrap_or(now);
             self.disturbances.note(Scope::Machine(place), until);
         }
@@ -413,13 +414,17 @@ impl Cluster {
         self.audit.lock().unwrap().run(&truth, state);
     }
 
-    fn awaits_slow_snapshot(&self, id: NodeId) -> bool {
+    /// Whether a member is behind, and the plan's tiny chunks or appends keep it so for seconds.
+    fn catches_up_slowly(&self, id: NodeId) -> bool {
+        // So many entries take about a second if each needs a round trip.
+        const FAR_BEHIND: u64 = 200;
         let leader = self.watch.leader();
         let statuses = &self.watch.state().statuses;
         let (Some(own), Some(leader)) = (statuses.get(&id), leader.and_then(|id| statuses.get(&id))) else {
             return false;
         };
-        !self.plan.catches_up_as_usual() && own.applied.0 + 1 < leader.first.0
+        let awaits_snapshot = !self.plan.catches_up_as_usual() && own.applied.0 + 1 < leader.first.0;
+        awaits_snapshot || self.plan.flow != Flow::default() && own.applied.0 + FAR_BEHIND < leader.applied.0
     }
 
     /// Describes every member's host, for debugging a run that was stopped.
