@@ -196,7 +196,9 @@ impl Rules<'_> {
         }
         // A silent instance stays in a place that its successor serves.
         let served: BTreeSet<_> = instances.iter().filter(|task| publish::is_fit(task)).map(place).collect();
-        let unfit = || instances.iter().filter(|task| !served.contains(&place(task)));
+        // An instance that leaves after a scale-down gets no successor, so it does not explain a missing one.
+        let is_surplus = |task: &Task| !on_all_workers && is_leaving(task) && place(task) >= Some(wanted);
+        let unfit = || instances.iter().filter(|task| !served.contains(&place(task)) && !is_surplus(task));
         // A hook that was stopped before it began has no exit, and explains nothing.
         let hook = service::hook(self.rows, job)?.filter(|hook| {
             hook.phase() != TaskPhase::Succeeded && (!task::is_ended(hook) || last_exit(hook).is_some())
@@ -230,7 +232,7 @@ impl Rules<'_> {
                 "{name} is on worker {}, which is unreachable",
                 worker::title_of(self.rows, NodeId(attempt.worker))?
             ))
-        } else if instance.retired_ms > 0 || task.stop_wanted {
+        } else if is_leaving(task) {
             None
         } else if self.waits(task) {
             Some(self.wait(task, 1)?)
@@ -251,6 +253,10 @@ impl Rules<'_> {
 
 fn place(task: &Task) -> Option<u32> {
     task.instance.as_ref().map(|instance| instance.place)
+}
+
+fn is_leaving(task: &Task) -> bool {
+    task.stop_wanted || task.instance.as_ref().is_some_and(|instance| instance.retired_ms > 0)
 }
 
 /// How an instance that is starting, or its predecessor among `ended`, was lost. That counts as no failure of a service.

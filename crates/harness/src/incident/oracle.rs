@@ -77,7 +77,7 @@ impl World {
         }
     }
 
-    fn instances(&self) -> Vec<Task> {
+    pub(super) fn instances(&self) -> Vec<Task> {
         let all = service::instances(&self.cluster.view().1, NAME).unwrap();
         all.into_iter().filter(|task| !task::is_ended(task)).collect()
     }

@@ -180,6 +180,26 @@ fn a_hook_that_never_began_hides_no_problem() {
 }
 
 #[test]
+fn a_retired_instance_on_a_dead_worker_hides_no_problem() {
+    let mut it = World::without_service(Kind::Plain, Room::Ample);
+    it.intent.count = 2;
+    it.put(Quality::Sound, 0);
+    it.until(|it| it.instances().iter().filter_map(task::current).count() == 2);
+    let [first, second] = &it.instances()[..] else { unreachable!() };
+
+    // No version has been good, so nothing takes the first place while the job is paused.
+    let pause = v1::ControlJob { name: NAME.into(), verb: v1::control_job::Verb::Pause.into() };
+    it.cluster.request(Command::ControlJob(pause)).unwrap();
+    it.cluster.request(Command::StopTask(v1::StopTask { id: first.id })).unwrap();
+    it.intent.count = 1;
+    it.put(Quality::Sound, 0);
+    it.machines.power_off(task::current(second).unwrap().worker);
+    it.intent.is_paused = true;
+    it.wait(60_000);
+    assert_eq!(it.causes(), ["Job team:web has 0 of 1 instances healthy: it is paused"]);
+}
+
+#[test]
 fn a_move_keeps_room_on_both_workers() {
     for is_cancelled in [false, true] {
         let mut it = World::at(Kind::Vm, Room::Scarce, Moment::Steady);
