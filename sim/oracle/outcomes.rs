@@ -226,6 +226,22 @@ pub(super) fn wrong_history(task: &Task, ledger: &Ledger) -> Option<String> {
     if is_whole && task.losses as usize > task.attempts.iter().filter(|attempt| was_lost(attempt)).count() {
         return Some(format!("{} losses are counted", task.losses));
     }
+    forbidden_repeat(task)
+}
+
+/// Finds an attempt that should have been the task's last, by what its submission allows.
+fn forbidden_repeat(task: &Task) -> Option<String> {
+    let (_, earlier) = task.attempts.split_last()?;
+    let no_rerun = task.options.as_ref().is_some_and(|options| options.no_rerun);
+    let mut retries_left = task.spec.as_ref().map_or(0, |spec| spec.retries);
+    for attempt in earlier {
+        let reason = attempt.exit.as_ref().map(|exit| exit.reason());
+        if has_failed(attempt) && retries_left > 0 {
+            retries_left -= 1;
+        } else if has_failed(attempt) || reason == Some(Reason::Exited) || no_rerun {
+            return Some(format!("attempt {} ended as {reason:?}, and another followed", attempt.token));
+        }
+    }
     None
 }
 
