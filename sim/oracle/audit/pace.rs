@@ -201,8 +201,11 @@ impl<'a> Service<'a> {
     fn is_wanted(&self, place: u32) -> bool {
         match self.count {
             Some(count) => place < count,
-            // The place is a worker's id. An update does not wait for a worker that has failed.
-            None => self.is_reachable(place.into()) && self.instances.iter().any(|(_, it)| it.place == place),
+            // The place is a worker's id. An update does not wait for a worker that has failed, or that a user drains.
+            None => {
+                let has_instance = self.instances.iter().any(|(_, it)| it.place == place);
+                has_instance && self.is_reachable(place.into()) && !self.is_draining(place.into())
+            }
         }
     }
 
