@@ -305,12 +305,12 @@ async fn running_guests(
         if !task.instance.as_ref().is_some_and(|it| it.healthy && !it.silent) || task.stop_wanted {
             let waits = client.get_task(By::Id(task.id)).await?.waiting_for;
             let why = format!("{name}: {waits}; {:?}", task.attempts.last());
+            let is_lost = reply.volume.as_ref().is_some_and(|volume| vms::is_lost(cluster, volume));
             // An update has overtaken the report of a suspend. The error of the start names this remedy.
-            if reply.volume.as_ref().is_some_and(|volume| has_foreign_memory(cluster, volume, &interface)) {
+            if !is_lost && reply.volume.as_ref().is_some_and(|volume| has_foreign_memory(cluster, volume, &interface)) {
                 user.perform(vms::Verb::PowerOff).await?;
                 client.put_job(spec, None).await?;
             }
-            let is_lost = reply.volume.as_ref().is_some_and(|volume| vms::is_lost(cluster, volume));
             if !waits.is_empty() && (is_lost || lacks_room(client, task).await?) {
                 continue;
             }
