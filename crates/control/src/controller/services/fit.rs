@@ -8,6 +8,7 @@ use cairn_state::table::View;
 use cairn_state::{job, scheduling, secret, service, task, template, volume};
 
 use super::place::fence;
+use super::suspects;
 use super::view::{Cluster, Seen, ServiceView, Version};
 use crate::controller::Workers;
 use crate::scheduler::{self, Scene, Score};
@@ -173,11 +174,11 @@ impl<'a> Room<'a> {
         // Where the zone has no room for both, the spread counts for more than one instance of several.
         let has_zones = new.instance.as_ref().is_some_and(|instance| !instance.spread.is_empty());
         let zone = |it: Score| if has_zones { (it.standing.in_zone, 0) } else { (0, it.standing.on_worker) };
-        // A node that is restarting cannot stop the old instance, which would only lose its address.
-        let is_away = view
-            .cluster
-            .worker(old.worker)
-            .is_some_and(|it| view.cluster.now >= ClusterTime(it.renewed_ms) + WORKER_SILENCE);
+        // A node that is restarting cannot stop the old instance, which would only lose its address. A suspect also
+        // ranks last for the successor, which may fit beside the old instance a moment later.
+        let is_away = view.cluster.worker(old.worker).is_some_and(|it| {
+            suspects::may_be_gone(it) || view.cluster.now >= ClusterTime(it.renewed_ms) + WORKER_SILENCE
+        });
         let way = match (beside, after) {
             _ if later.is_some_and(|later| beside.is_none_or(|beside| later.standing < beside.standing)) => Way::Soon,
             (Some(best), _) if after.is_none_or(|after| zone(best) <= zone(after)) => {
