@@ -106,6 +106,40 @@ fn two_members_that_start_on_damaged_states_elect_the_third_and_heal() {
 }
 
 #[test]
+fn a_member_with_a_damaged_state_passes_on_the_entries_that_only_it_has() {
+    simulate_with(0..3, with_short_log, |sim| async move {
+        sim.write_keys().await;
+        sim.sleep(Duration::from_secs(1)).await;
+        sim.kill_member(2);
+        sim.run(|client| async move { client.put(b"last", b"acknowledged", None).await.unwrap() }).await;
+        (0..2).for_each(|member| sim.kill_member(member));
+        sim.rot_state(1);
+        sim.restart_members();
+        sim.kill_member(0);
+        sim.check_keys(1).await;
+        let last = sim.run(|client| async move { client.get(b"last").await.unwrap() }).await;
+        assert_eq!(last.unwrap().value, "acknowledged");
+    });
+}
+
+#[test]
+fn an_unreadable_block_of_the_state_is_healed_while_it_runs_and_at_its_start() {
+    simulate_with(0..2, with_quick_scrub, |sim| async move {
+        sim.write_keys().await;
+        sim.0.members.iter().for_each(|member| member.disk.add_checksums());
+        sim.rot_state(0);
+        sim.sleep(HEALING_MAX).await;
+        sim.kill_member(1);
+        sim.rot_state(1);
+        sim.restart_members();
+        for member in 0..2 {
+            sim.check_keys(member).await;
+            assert!(is_intact(&sim.0.members[member]), "member {member}");
+        }
+    });
+}
+
+#[test]
 fn before_format_9_the_scrub_only_lists_the_damage() {
     simulate_with(
         0..1,

@@ -285,7 +285,7 @@ impl Core {
             return;
         }
         if self.is_corrupt() && !leads {
-            self.tick_without_campaign();
+            self.tick_while_corrupt();
         } else if self.raw.tick() && !leads {
             self.attempts += 1;
         }
@@ -669,7 +669,7 @@ impl Core {
         let mut effects = Effects { send: std::mem::take(&mut self.released), ..Effects::default() };
         effects.fetch = self.raw.mut_store().take_fetches();
         effects.stage = self.stage.take();
-        effects.take = self.raw.store().take_wants_snapshot() && self.taking.is_none();
+        effects.take = self.raw.store().take_wants_snapshot() && self.taking.is_none() && !self.is_corrupt();
         if effects.take {
             self.taking = Some(self.applied);
         }

@@ -523,7 +523,7 @@ mod tests {
         }
         disk.add_checksums();
         disk.rot(Damage::Flipped, Files::All, 1000, &mut Rng::from_seed([1; 32]).stream("t"));
-        assert_eq!(file.read(7, &mut [0]).unwrap_err().to_string(), UNREADABLE);
+        assert!(file.read(7, &mut [0]).unwrap_err().to_string().ends_with(UNREADABLE));
         file.read(3 * PAGE as u64, &mut [0]).unwrap();
         file.write(0, &[2; PAGE]).unwrap();
         file.read(7, &mut [0]).unwrap();

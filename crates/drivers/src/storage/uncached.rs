@@ -5,6 +5,8 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use cairn_model::io::unreadable;
+
 use super::platform;
 
 /// Direct I/O needs its offset, length and buffer aligned to the device's blocks.
@@ -33,7 +35,8 @@ fn read_aligned(file: &File, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     let wanted = (skipped + bytes).min(file.metadata()?.len().saturating_sub(first) as usize);
     let mut filled = 0;
     while filled < wanted {
-        match file.read_at(&mut buffer[filled..], first + filled as u64)? {
+        let at = first + filled as u64;
+        match file.read_at(&mut buffer[filled..], at).map_err(|error| unreadable(error, at))? {
             0 => break,
             read => filled += read,
         }

@@ -26,6 +26,17 @@ pub fn open_for_database(disk: &dyn Disk, name: &str, may_be_new: bool) -> io::R
     Ok(file)
 }
 
+/// Turns the error of a read in an open file into damage, which has the kind `InvalidData`. Btrfs and ZFS report a wrong
+/// checksum as a read error, and a disk so reports a bad sector.
+#[doc(hidden)]
+pub fn unreadable(error: io::Error, offset: u64) -> io::Error {
+    use io::ErrorKind::{InvalidData, InvalidInput, OutOfMemory, UnexpectedEof};
+    if matches!(error.kind(), InvalidInput | OutOfMemory | UnexpectedEof) {
+        return error;
+    }
+    io::Error::new(InvalidData, format!("the read at byte {offset} has failed: {error}"))
+}
+
 /// An open file for redb: a boxed [`StorageBackend`], and a guard that is held until the file is closed.
 pub struct Backend(pub Box<dyn StorageBackend>, pub Arc<dyn Send + Sync>);
 
@@ -41,7 +52,7 @@ impl StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read(offset, out)
+        self.0.read(offset, out).map_err(|error| unreadable(error, offset))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

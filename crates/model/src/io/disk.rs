@@ -80,7 +80,7 @@ pub trait Disk: Send + Sync + 'static {
         if self.size(name)? < offset + out.len() as u64 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.open(name)?.0.read(offset, out)
+        redb::StorageBackend::read(&self.open(name)?, offset, out)
     }
 
     /// The memory in which a database on this disk may cache pages, in bytes. Tests lower it, so that reads reach the disk.

@@ -42,7 +42,7 @@ pub use self::access::{
     is_browser_at_root, presenting, user_token,
 };
 #[cfg(feature = "node")]
-pub use self::backend::{Backend, open_for_database};
+pub use self::backend::{Backend, open_for_database, unreadable};
 pub use self::blobs::Blobs;
 #[doc(hidden)]
 pub use self::blobs::NeededBlobs;

@@ -7,7 +7,9 @@
 //!   answers heartbeats without an index ─────────────► sends entries again
 //! ```
 //!
-//! The member keeps its log and its vote, and goes on voting, so the cluster loses no promise. It does not campaign.
+//! The member keeps its log and its vote, and goes on voting, so the cluster loses no promise. It campaigns only if the
+//! others elect no leader, because its log may have entries that theirs lack. As leader it replicates these entries, and
+//! transfers leadership at once.
 //!
 //! A snapshot replaces the whole log, so it must reach the last index: the leader may count on every entry that this
 //! member has acknowledged. raft-rs's own `request_snapshot` is not used. It accepts any snapshot from the commit index
@@ -21,10 +23,15 @@ use raft::{SnapshotStatus, StateRole};
 
 use super::Core;
 
+/// A corrupt member campaigns after this many election timeouts without a leader. A sound one takes less than two.
+const CAMPAIGN_AFTER_TIMEOUTS: usize = 4;
+
 #[derive(Default)]
 pub(super) struct Healing {
     /// This member's state applies nothing until a snapshot is installed.
     pub(super) is_corrupt: bool,
+    /// The ticks for which it has known no leader, and has not campaigned.
+    leaderless_ticks: usize,
     /// The followers whose last answer to this member's heartbeats asked for a snapshot.
     corrupt_peers: BTreeSet<NodeId>,
 }
@@ -53,8 +60,23 @@ impl Core {
         self.after_call();
     }
 
+    /// Takes the place of raft-rs's tick while the state is corrupt.
+    pub(super) fn tick_while_corrupt(&mut self) {
+        self.tick_without_campaign();
+        let ticks = &mut self.healing.leaderless_ticks;
+        *ticks = if self.raw.raft.leader_id == 0 { *ticks + 1 } else { 0 };
+        // The random part keeps two corrupt members from splitting the vote each time.
+        let patience =
+            CAMPAIGN_AFTER_TIMEOUTS * self.config.election_ticks + self.raw.raft.randomized_election_timeout();
+        if *ticks >= patience && self.raw.raft.promotable() && !self.has_unapplied_change() {
+            self.healing.leaderless_ticks = 0;
+            self.attempts += 1;
+            let _ = self.raw.campaign();
+        }
+    }
+
     /// Forgets a silent leader, so that raft-rs answers the vote requests of others.
-    pub(super) fn tick_without_campaign(&mut self) {
+    fn tick_without_campaign(&mut self) {
         let raft = &mut self.raw.raft;
         if raft.election_elapsed < self.config.election_ticks {
             raft.election_elapsed += 1;

@@ -79,7 +79,7 @@ pub fn check_written(disk: &dyn Disk, installed: Index) -> Result<(), Fault> {
     let file = disk.open(&name).context(what)?;
     let mut first = [0];
     if file.len().context(what)? > 0 {
-        file.read(0, &mut first).context(what)?;
+        file.read(0, &mut first).map_err(|error| open_failure(&label(disk, &name), error.into()))?;
     }
     if first == [0] { Err(damaged(&label(disk, &name), "it has no header")) } else { Ok(()) }
 }
@@ -131,8 +131,8 @@ impl StateFile {
         let existed = disk.list().context(what)?.iter().any(|other| other == name);
         // A state built from the first log entry can be rebuilt by replay.
         let is_first = name == file_name(Index(0));
-        let file =
-            VerifiedFile { file: open_for_database(disk, name, is_first).context(what)?, integrity: Arc::default() };
+        let file = open_for_database(disk, name, is_first).map_err(|error| open_failure(&label, error.into()))?;
+        let file = VerifiedFile { file, integrity: Arc::default() };
         let is_new = file.len().context(what)? == 0;
         if is_new && existed && is_first {
             tracing::warn!(

@@ -165,6 +165,16 @@ impl<'a> Pages<'a> {
         Ok(Page { bytes, widths: link.widths })
     }
 
+    /// Like [`Self::read`], and an unreadable page is empty too.
+    pub(super) fn read_remains(&self, link: Link) -> io::Result<Page> {
+        match self.read(link) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                Ok(Page { bytes: Vec::new(), widths: link.widths })
+            }
+            page => page,
+        }
+    }
+
     /// The values of a small table. Only the pages on the way to them must be right.
     pub(super) fn values(&self, directory: Option<Link>, table: &str) -> io::Result<Vec<Vec<u8>>> {
         let mut link = directory;
@@ -189,7 +199,7 @@ impl<'a> Pages<'a> {
         let mut links = Vec::new();
         for offset in (PAGE_BYTES as u64..self.len).step_by(PAGE_BYTES) {
             let link = Link { offset, len: PAGE_BYTES as u64, checksum: 0, widths: Widths::default() };
-            let bytes = self.read(link)?.bytes;
+            let bytes = self.read_remains(link)?.bytes;
             let branch = Layout::of(&bytes, link.widths).filter(|layout| layout.values.is_none());
             if let Some(used) = branch.and_then(|layout| layout.used(&bytes)) {
                 links.push(Link { checksum: xxh3_128(used), ..link });
@@ -202,10 +212,10 @@ impl<'a> Pages<'a> {
     pub(super) fn stray_leaves(&self, visit: &mut dyn FnMut(&Page) -> io::Result<()>) -> io::Result<()> {
         for offset in (PAGE_BYTES as u64..self.len).step_by(PAGE_BYTES) {
             let link = Link { offset, len: PAGE_BYTES as u64, checksum: 0, widths: Widths::default() };
-            let start = self.read(link)?.bytes;
+            let start = self.read_remains(link)?.bytes;
             let len = Layout::of(&start, link.widths).and_then(|layout| layout.values?.end(&start, layout.count - 1));
             if let Some(len) = len.filter(|len| *len <= LEAF_BYTES_MAX) {
-                visit(&self.read(Link { len: len as u64, ..link })?)?;
+                visit(&self.read_remains(Link { len: len as u64, ..link })?)?;
             }
         }
         Ok(())

@@ -115,7 +115,7 @@ impl<'a> Walk<'a> {
     }
 
     fn page(&mut self, link: Link, bounds: Bounds<'_>, is_link_suspect: bool, depth: usize) -> io::Result<()> {
-        let mut page = self.file.read(link)?;
+        let mut page = self.file.read_remains(link)?;
         let mut is_right = link.matches(&page.bytes);
         if !is_right && page.bytes.len() <= CORRECTED_BYTES_MAX && self.searches < SEARCHES_MAX {
             self.searches += 1;

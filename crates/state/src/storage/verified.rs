@@ -5,7 +5,7 @@
 //! each GiB. It learns a checksum when the page is written, or when it is first read. The first read of every page in
 //! use is that of the start's check, which compares it with redb's stored checksum.
 //!
-//! After a mismatch the file is *corrupt* for good. It then takes no writes, so it stays as it was for a salvage.
+//! After a mismatch or a failed read the file is *corrupt* for good. It then takes no writes, so it stays as it was for a salvage.
 
 use std::io;
 use std::ops::{Bound, Range};
@@ -64,7 +64,7 @@ fn checksums_of(offset: u64, bytes: &[u8]) -> impl Iterator<Item = (usize, u32)>
 }
 
 fn describe(page: usize) -> String {
-    format!("the page at byte {} has changed on the disk", page * PAGE_BYTES)
+    format!("the page at byte {} has changed on the disk, or is unreadable", page * PAGE_BYTES)
 }
 
 impl Integrity {
@@ -113,6 +113,16 @@ impl Integrity {
             Err(error) if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::NotFound) => {
                 return Ok(Vec::new());
             }
+            // The error does not say which of the pages is unreadable.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData && pages.len() > 1 => {
+                let each = pages.map(|page| self.wrong_pages(disk, name, page..page + 1));
+                return Ok(each.collect::<io::Result<Vec<_>>>()?.concat());
+            }
+            // A page without a checksum was neither read nor written since the start, so it is free.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                let known = &self.checksums().by_page;
+                return Ok(pages.filter(|page| known.get(*page).is_some_and(|sum| *sum != UNKNOWN)).collect());
+            }
             read => read?,
         }
         let mut wrong = Vec::new();
@@ -153,7 +163,13 @@ impl StorageBackend for VerifiedFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read(offset, out)?;
+        match self.file.read(offset, out) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                self.integrity.condemn(error.to_string());
+                return Err(error);
+            }
+            read => read?,
+        }
         for (page, found) in checksums_of(offset, out) {
             let mut checksums = self.integrity.checksums();
             let known = checksums.slot(page);
