@@ -1,4 +1,4 @@
-//! Commands whose size does not show how much they store.
+//! The leader's checks of the quota and of free space.
 
 use cairn_model::proto::etcdserverpb::PutRequest;
 use cairn_model::proto::v1::command::Kind;
@@ -78,6 +78,29 @@ fn a_full_disk_lets_an_executor_delete_and_not_add() {
                 sim.0.members.iter().for_each(|member| member.disk.set_capacity(u64::MAX));
                 sim.wait(3).await;
                 note.propose(Some(3)).await.unwrap();
+            })
+        },
+    );
+}
+
+#[test]
+fn growth_needs_room_on_a_majority_whichever_member_leads() {
+    simulate_with(
+        0..3,
+        |node| node,
+        |sim| {
+            sim.clone().run(|client| async move {
+                sim.0.members[0].disk.set_free(8 << 20);
+                sim.wait(4).await;
+                client.put(b"key", b"one member is short", None).await.unwrap();
+                sim.0.members[1].disk.set_free(8 << 20);
+                sim.wait(4).await;
+                let refusal = format!("{:?}", client.put(b"key", b"two are short", None).await);
+                assert!(refusal.contains("no majority of the voters has room"), "{refusal}");
+                client.delete(b"key", None).await.unwrap();
+                sim.0.members[0].disk.set_capacity(u64::MAX);
+                sim.wait(3).await;
+                client.put(b"key", b"one has room again", None).await.unwrap();
             })
         },
     );

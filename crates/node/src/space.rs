@@ -2,7 +2,7 @@
 //! accepted.
 //!
 //! ```text
-//!   free ≥ floor ──────────► all commands are accepted
+//!   free ≥ floor ──────────► all commands are accepted, if that also holds on a quorum
 //!   free < floor ──────────► as leader: refuse puts and new tasks, transfer leadership to a voter with free space
 //!   free < floor / 2 ──────► delete the ballast file, also at startup, to free space for writes in progress
 //!   free ≥ floor + 1/16 ───► all commands are accepted again

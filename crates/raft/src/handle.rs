@@ -20,7 +20,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::leader_clock::LeaderClock;
 use crate::snapshot::{self, Chunk, Copied, Served, SnapshotJob};
-use crate::transport::Hello;
+use crate::transport::{Hello, Report};
 
 /// Why a proposal failed, or its outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -132,6 +132,7 @@ pub(crate) struct Shared {
     heard: Mutex<BTreeMap<NodeId, Heard>>,
     /// Each follower's progress in fetching the current snapshot.
     served: Mutex<Served>,
+    report: Arc<Report>,
 }
 
 /// What this member has received from one peer since it started.
@@ -150,6 +151,8 @@ pub struct Heard {
     wall: Option<(WallTime, Monotonic)>,
     /// How far its state machine was behind its log.
     apply_lag: Duration,
+    /// Its last reported free space.
+    disk_space: Option<v1::DiskSpace>,
 }
 
 /// A guard for an open stream from a peer. The peer's supported format counts as known while its incarnation has one.
@@ -170,8 +173,9 @@ impl Drop for Hearing {
 }
 
 impl Shared {
-    pub(crate) fn new(status: Status, time: ClusterTime, now: Monotonic) -> Self {
+    pub(crate) fn new(status: Status, time: ClusterTime, now: Monotonic, report: Arc<Report>) -> Self {
         Self {
+            report,
             doorbell: Doorbell::default(),
             prologue: OnceLock::new(),
             status: Mutex::new(Arc::new(status)),
@@ -335,6 +339,7 @@ impl RaftHandle {
             introduced: false,
             wall: None,
             apply_lag: Duration::ZERO,
+            disk_space: None,
         };
         let of = heard.entry(*from).or_insert_with(new);
         // A late stream from an earlier incarnation carries stale information.
@@ -372,6 +377,26 @@ impl RaftHandle {
         if let Some(of) = self.heard_mut().get_mut(&from) {
             of.apply_lag = lag;
         }
+    }
+
+    /// Records a peer's free disk space.
+    #[doc(hidden)]
+    pub fn note_disk_space(&self, from: NodeId, space: Option<v1::DiskSpace>) {
+        if let Some(of) = self.heard_mut().get_mut(&from) {
+            of.disk_space = space;
+        }
+    }
+
+    /// Sets the free disk space that this member reports to its peers.
+    #[doc(hidden)]
+    pub fn report_disk_space(&self, space: v1::DiskSpace) {
+        *self.shared.report.disk_space() = Some(space);
+    }
+
+    /// The free disk space that a peer has reported last.
+    #[doc(hidden)]
+    pub fn disk_space_of(&self, peer: NodeId) -> Option<v1::DiskSpace> {
+        self.heard_mut().get(&peer)?.disk_space
     }
 
     /// As leader: whether the state machine of an active peer lags by a time within `range`.

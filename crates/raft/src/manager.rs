@@ -161,7 +161,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
     let apply_owner = ApplyOwner::new(machine, done_sender, io.spawn.clone());
     let snapshots = own(&*io.spawn, SNAPSHOT_THREAD, snapshot_owner, limits::SNAPSHOT_JOBS_MAX);
     let status = core.status();
-    let shared = Arc::new(Shared::new(status.clone(), cluster_time, io.clock.now()));
+    let shared = Arc::new(Shared::new(status.clone(), cluster_time, io.clock.now(), transport.report.clone()));
     if removed && core.left_leading() {
         tracing::warn!("this member was removed while it led: it waits until another member says so");
     } else if removed {

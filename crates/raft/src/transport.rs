@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use cairn_metrics::peers::{Peers, Traffic};
@@ -104,8 +104,20 @@ pub struct Transport {
     news: mpsc::Sender<News>,
     /// Where the links count their traffic.
     pub(crate) traffic: Arc<Peers>,
-    /// Sent with every frame.
-    apply_lag_ms: Arc<AtomicU64>,
+    pub(crate) report: Arc<Report>,
+}
+
+/// What a member tells its peers about itself with every frame.
+#[derive(Default)]
+pub(crate) struct Report {
+    apply_lag_ms: AtomicU64,
+    disk_space: Mutex<Option<v1::DiskSpace>>,
+}
+
+impl Report {
+    pub(crate) fn disk_space(&self) -> MutexGuard<'_, Option<v1::DiskSpace>> {
+        self.disk_space.lock().expect("no code panics while it holds the disk space")
+    }
 }
 
 /// An event that the transport reports to the manager.
@@ -138,7 +150,7 @@ impl Transport {
         (address, format): (Address, u32),
         news: mpsc::Sender<News>,
     ) -> Self {
-        let (known, introduced, links, apply_lag_ms) = Default::default();
+        let (known, introduced, links, report) = Default::default();
         Self {
             io,
             identity,
@@ -150,12 +162,12 @@ impl Transport {
             links,
             news,
             traffic: Arc::default(),
-            apply_lag_ms,
+            report,
         }
     }
 
     pub(crate) fn set_apply_lag(&self, lag: Duration) {
-        self.apply_lag_ms.store(lag.as_millis() as u64, Relaxed);
+        self.report.apply_lag_ms.store(lag.as_millis() as u64, Relaxed);
     }
 
     /// Updates the peers from the state: opens streams to new members, and closes those to members that left or moved.
@@ -218,11 +230,8 @@ impl Transport {
         let (sender, queue) = mpsc::channel(PEER_QUEUE_MAX);
         let hello = self.hello(to);
         let is_refused = Arc::<AtomicBool>::default();
-        let shared = LinkShared {
-            is_refused: is_refused.clone(),
-            apply_lag_ms: self.apply_lag_ms.clone(),
-            traffic: self.traffic.of(to),
-        };
+        let shared =
+            LinkShared { is_refused: is_refused.clone(), report: self.report.clone(), traffic: self.traffic.of(to) };
         let task = run_link(self.io.clone(), hello, addresses.clone(), queue, self.news.clone(), shared);
         Link { addresses, queue: sender, is_refused, _task: self.io.spawn.spawn("peer stream", Box::pin(task)) }
     }
@@ -242,7 +251,7 @@ impl Transport {
 struct LinkShared {
     traffic: Arc<Traffic>,
     is_refused: Arc<AtomicBool>,
-    apply_lag_ms: Arc<AtomicU64>,
+    report: Arc<Report>,
 }
 
 /// A stream that lasts this long was not refused, so the next one follows without a long pause. Otherwise a link that
@@ -256,7 +265,7 @@ async fn run_link(
     addresses: Vec<Address>,
     mut queue: mpsc::Receiver<Message>,
     news: mpsc::Sender<News>,
-    LinkShared { is_refused, apply_lag_ms, traffic }: LinkShared,
+    LinkShared { is_refused, report, traffic }: LinkShared,
 ) {
     let mut jitter = io.rng.stream(&format!("reconnect to {}", hello.to));
     let mut backoff = Backoff::new(RECONNECT_PAUSE_MIN, RECONNECT_PAUSE_MAX);
@@ -271,7 +280,7 @@ async fn run_link(
         let mut client = PeerClient::new(io.network.connect(address));
         {
             let call = std::pin::pin!(client.raft(request));
-            let feed = std::pin::pin!(feed(&*io.clock, &apply_lag_ms, &traffic, &mut queue, frames));
+            let feed = std::pin::pin!(feed(&*io.clock, &report, &traffic, &mut queue, frames));
             match select(call, feed).await {
                 Either::Left((Err(status), _)) => {
                     if status.metadata().contains_key(REMOVED) {
@@ -310,7 +319,7 @@ enum Feed {
 /// not.
 async fn feed(
     clock: &dyn Clock,
-    apply_lag_ms: &AtomicU64,
+    report: &Report,
     traffic: &Traffic,
     queue: &mut mpsc::Receiver<Message>,
     frames: mpsc::Sender<v1::RaftFrame>,
@@ -330,7 +339,8 @@ async fn feed(
         let frame = v1::RaftFrame {
             messages: std::mem::take(&mut messages),
             wall_ms: clock.wall().0,
-            apply_lag_ms: apply_lag_ms.load(Relaxed),
+            apply_lag_ms: report.apply_lag_ms.load(Relaxed),
+            disk_space: *report.disk_space(),
         };
         traffic.sent_bytes.inc_by(frame.encoded_len() as u64);
         room.send(frame);

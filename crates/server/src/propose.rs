@@ -220,7 +220,7 @@ impl Server {
                 if self.io.clock.now() + TICK >= deadline {
                     return Err(not_done(
                         Code::Unavailable,
-                        "not done: the leader's disk or the keys' quota is nearly full".into(),
+                        "not done: the servers' disks or the keys' quota are nearly full".into(),
                     ));
                 }
                 self.io.clock.sleep(TICK / 10).await;

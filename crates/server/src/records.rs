@@ -50,7 +50,7 @@ impl Server {
     /// Returns the command if it has changed.
     pub(crate) fn screen_records(&self, command: &Checked) -> Result<Option<Checked>, Status> {
         let Kind::RecordRuns(request) = command.kind() else { return Ok(None) };
-        let (is_short, mut marks) = (self.is_short_of_space(), Vec::new());
+        let (is_short, mut marks) = (self.lacking_room().is_some(), Vec::new());
         let taken = request.records.iter().take_while(|record| !is_short || !stores_data(record)).count();
         if taken == 0 && is_short {
             self.check_space(Growth::Tasks)?;
@@ -73,7 +73,7 @@ impl Server {
             {
                 marks.push((at, String::new(), reject.to_string()));
             } else if grows && is_short {
-                marks.push((at, "the leader's disk is short of space".into(), String::new()));
+                marks.push((at, "the disk of the leader or of a majority is short of space".into(), String::new()));
             }
         }
         if !marks.is_empty() && self.reader.shared_view().map_err(internal)?.0.format < format::DURABLE_RUNS {

@@ -1,8 +1,12 @@
 //! The leader's checks of free disk space and of the keys' quota.
 //!
+//! Growth needs room on the leader and on a quorum of the voters, which report their free space with their frames.
+//! Otherwise a leader with a large disk would fill the others until the cluster has no quorum to delete anything.
+//!
 //! Both measures lag behind the commands that were admitted. Near a bound, a command therefore waits until the measure
 //! has caught up, so that parallel commands cannot pass it together.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::slice;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,10 +14,12 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 
 use bytes::Bytes;
 use cairn_control::controller;
+use cairn_model::consensus::Role;
+use cairn_model::ids::NodeId;
 use cairn_model::limits::{READ_BYTES_MAX, REQUEST_BYTES_MAX};
 use cairn_model::proto::etcdserverpb::{PutRequest, TxnRequest, request_op::Request};
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{Command, ExecutorRequest, PutJob};
+use cairn_model::proto::v1::{Command, DiskSpace, ExecutorRequest, PutJob};
 use cairn_model::rules::kind::{Growth, traits};
 use cairn_model::time::Monotonic;
 use cairn_model::wire::Wire as _;
@@ -83,11 +89,51 @@ fn copies(kind: &Kind) -> u64 {
     count
 }
 
+/// The free bytes above a member's floor.
+fn headroom(space: DiskSpace) -> u64 {
+    space.free_bytes.saturating_sub(space.floor_bytes)
+}
+
 impl Server {
     /// Takes a measurement of the data directory's free space.
     pub fn note_free_space(&self, free: u64) {
-        let headroom = free.saturating_sub(self.bounds.free_space_floor);
-        self.unmeasured.headroom.store(headroom.try_into().unwrap_or(i64::MAX), Relaxed);
+        let own = DiskSpace {
+            free_bytes: free,
+            floor_bytes: self.bounds.free_space_floor,
+            is_short: self.is_short_of_space(),
+        };
+        self.raft.report_disk_space(own);
+        let of_quorum = self.tightest_follower().map_or(u64::MAX, |(_, space)| headroom(space));
+        self.unmeasured.headroom.store(headroom(own).min(of_quorum).try_into().unwrap_or(i64::MAX), Relaxed);
+    }
+
+    /// As leader: the follower that has the least room in the quorum with the most.
+    fn tightest_follower(&self) -> Option<(NodeId, DiskSpace)> {
+        let status = self.raft.status();
+        if status.role != Role::Leader {
+            return None;
+        }
+        let mut followers = Vec::new();
+        for id in status.voters.iter().filter(|id| **id != status.id) {
+            // An earlier release reports nothing, and counts as having room.
+            let space =
+                self.raft.disk_space_of(*id).unwrap_or(DiskSpace { free_bytes: u64::MAX, ..DiskSpace::default() });
+            // The room of a silent member helps no entry to commit.
+            if space.is_short || status.active.contains(id) {
+                followers.push((*id, space));
+            }
+        }
+        followers.sort_by_key(|(_, space)| (space.is_short, Reverse(headroom(*space))));
+        followers.truncate(status.voters.len() / 2);
+        followers.pop()
+    }
+
+    /// The member whose lack of space keeps this leader from admitting growth.
+    pub(crate) fn lacking_room(&self) -> Option<(NodeId, DiskSpace)> {
+        if let Some((free_bytes, floor_bytes)) = self.short_of_space() {
+            return Some((self.identity.id, DiskSpace { free_bytes, floor_bytes, is_short: true }));
+        }
+        self.tightest_follower().filter(|(_, space)| space.is_short)
     }
 
     /// What a command grows in the present state. An operator can roll back and scale down while space is short.
@@ -103,7 +149,7 @@ impl Server {
     /// Counts the bytes that a command will store. `None` if it must wait for the measures.
     pub(crate) fn take_space(&self, command: &Checked, growth: Growth) -> Option<InFlight<'_>> {
         let Unmeasured { headroom, keys } = &self.unmeasured;
-        if growth == Growth::None && !matches!(command.kind(), Kind::RecordRuns(_)) || self.is_short_of_space() {
+        if growth == Growth::None && !matches!(command.kind(), Kind::RecordRuns(_)) || self.lacking_room().is_some() {
             return Some(InFlight(keys, 0));
         }
         let bytes = command.encoded().len() as u64 + self.copied_bytes(slice::from_ref(command.kind()));
@@ -149,7 +195,7 @@ impl Server {
     /// tell whether it deletes.
     pub(crate) fn restrict_executor(&self, command: &Checked) -> Result<Option<Checked>, Status> {
         let Kind::RunExecutor(request) = command.kind() else { return Ok(None) };
-        if !self.is_short_of_space()
+        if self.lacking_room().is_none()
             || request.body.len() > RESTRICTED_BYTES_MAX
             || self.reader.shared_view().map_err(internal)?.0.format < format::SHRINKING_EXECUTORS
         {
@@ -163,22 +209,24 @@ impl Server {
     /// Refuses a command that grows the state while disk space is low. Sessions are exempt, because an operator needs
     /// one to free space.
     pub(crate) fn check_space(&self, growth: Growth) -> Result<(), Status> {
-        match *self.short_of_space.lock().expect("no code panics while it holds the mark") {
-            Some((free, floor)) if growth != Growth::None => {
-                sometimes!("growth was refused for want of space");
-                self.metrics.commands_refused.inc();
-                let (place, mib) = (self.io.disk.describe(), |bytes: u64| bytes >> 20);
-                let text = format!(
-                    "{SHORT_OF_SPACE}: on the leader, member {}, {place} has {} MiB left, the floor is \
-                     {} MiB; free space up to a sixteenth above the floor, or lower --free-space-floor",
-                    self.identity.id,
-                    mib(free),
-                    mib(floor)
-                );
-                Err(not_done(Code::ResourceExhausted, text))
-            }
-            _ => Ok(()),
+        if growth == Growth::None {
+            return Ok(());
         }
+        let Some((id, space)) = self.lacking_room() else { return Ok(()) };
+        sometimes!("growth was refused for want of space");
+        self.metrics.commands_refused.inc();
+        let place = if id == self.identity.id {
+            format!("on the leader, member {id}, {}", self.io.disk.describe())
+        } else {
+            format!("no majority of the voters has room, and member {id}")
+        };
+        let text = format!(
+            "{SHORT_OF_SPACE}: {place} has {} MiB left, the floor is {} MiB; free space up to a sixteenth above the \
+             floor, or lower --free-space-floor",
+            space.free_bytes >> 20,
+            space.floor_bytes >> 20
+        );
+        Err(not_done(Code::ResourceExhausted, text))
     }
 
     /// Raises the alarm NOSPACE before a command is proposed that would take the keys beyond their quota: then apply refuses the

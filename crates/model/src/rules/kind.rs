@@ -64,9 +64,9 @@ pub enum KeyRequest<'a> {
 pub enum Growth {
     /// No lasting growth. The command is always accepted, because operators need it to free space.
     None,
-    /// The table of tasks: it is refused before it is proposed while the leader's disk is short of space. Apply does not refuse it.
+    /// The table of tasks: it is refused before it is proposed while the servers are short of space. Apply does not refuse it.
     Tasks,
-    /// Keys or leases: it is refused before it is proposed while the leader's disk is short of space, and by apply while the alarm
+    /// Keys or leases: it is refused before it is proposed while the servers are short of space, and by apply while the alarm
     /// NOSPACE is raised.
     Keys,
 }

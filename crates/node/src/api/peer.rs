@@ -82,6 +82,7 @@ impl PeerService {
             traffic.received_bytes.inc_by(frame.encoded_len() as u64);
             self.0.raft.note_heard(hello, WallTime(frame.wall_ms));
             self.0.raft.note_apply_lag(hello.from, std::time::Duration::from_millis(frame.apply_lag_ms));
+            self.0.raft.note_disk_space(hello.from, frame.disk_space);
             let decode =
                 |wire| codec::message_from_wire(wire).map_err(|error| Status::invalid_argument(error.to_string()));
             let messages: Result<Vec<_>, Status> = frame.messages.into_iter().map(decode).collect();
