@@ -31,6 +31,8 @@ mod failover;
 #[cfg(test)]
 mod floods;
 #[cfg(test)]
+mod freshness;
+#[cfg(test)]
 mod healing;
 mod members;
 #[cfg(test)]

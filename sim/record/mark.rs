@@ -157,6 +157,7 @@ pub const MARKS: &[&str] = &[
     "a save was fenced",
     "a scrub found a damaged log",
     "a scrub found a damaged page",
+    "a server's worker sent a command through another server",
     "a service finished",
     "a session was used, or closed, before its expiry was applied",
     "a shim killed its program at the end of the lease",

@@ -29,6 +29,7 @@ mod identity;
 mod join;
 pub mod needed_blobs;
 mod observe;
+mod relay;
 pub mod remote;
 mod reset;
 mod restore;

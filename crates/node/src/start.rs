@@ -10,7 +10,7 @@ use cairn_model::io::Listener;
 use cairn_model::limits;
 use cairn_raft::log::{Identity, Log};
 use cairn_raft::manager::{self, Setup};
-use cairn_server::desired::OwnWorker;
+use cairn_server::freshness::Freshness;
 use cairn_server::invoker::Invoker;
 use cairn_server::{Bounds, Server};
 use cairn_state::machine::State;
@@ -22,6 +22,7 @@ use futures_util::future::OptionFuture;
 use crate::api::Health;
 use crate::identity::{check_role, draw_uuid, establish};
 use crate::join::{Joins, Whereabouts};
+use crate::relay::Relay;
 use crate::state_machine::StateSnapshots;
 use crate::{
     Life, Node, NodeBuilder, Origin, Role, Serving, api, controllers, join, observe, space, wait_confirmed, worker_only,
@@ -178,6 +179,7 @@ impl NodeBuilder {
                 "former attempts",
                 Box::pin(crate::former::report(io.clone(), server.clone(), server.identity, self.role)),
             ),
+            io.spawn.spawn("freshness", Box::pin(server.clone().measure_freshness())),
             io.spawn.spawn("readiness", Box::pin(ready(server.clone(), health.clone()))),
             io.spawn.spawn("samples", Box::pin(observe::sample(server.clone()))),
         ];
@@ -211,7 +213,8 @@ impl NodeBuilder {
         let called = (identity.id, io.rng.stream("life").bits());
         let config = WorkerConfig { host: address.host().into(), ..self.worker };
         let start = |outputs| {
-            let desired = Arc::new(OwnWorker::new(server.clone()));
+            let desired = Relay::new(server.clone(), uuid, address.clone());
+            tasks.push(io.spawn.spawn("relay", Box::pin(desired.clone().run())));
             Worker::start_traced(io.clone(), called, (config, self.offer), desired, outputs, tracer.clone())
         };
         let worker = outputs.map(start);
@@ -256,12 +259,18 @@ impl NodeBuilder {
     }
 }
 
-/// Maintains the health status: serving from a quorum-confirmed read until the node loses its leader or its state.
+/// Maintains the health status: serving from a confirmed read until the node loses its leader or its state, or is stale.
 async fn ready(server: Arc<Server>, health: Health) {
     loop {
+        server.await_freshness(|it| it != Freshness::Stale).await;
         wait_confirmed(&server).await;
         health.set_serving(true);
-        server.raft.wait(|status| (status.leader.is_none() || server.reader.check().is_err()).then_some(())).await;
+        let lost = server.raft.wait(|status| (status.leader.is_none() || server.reader.check().is_err()).then_some(()));
+        tokio::select! {
+            biased;
+            () = lost => {}
+            () = server.await_freshness(|it| it == Freshness::Stale) => {}
+        }
         health.set_serving(false);
     }
 }

@@ -20,6 +20,7 @@
 //! | `executors` | queries of executors, and enabling their versions |
 //! | `leases` | renewals that need no write, and the time that a lease has left |
 //! | `startup` | delaying calls until a restarted member has caught up |
+//! | [`freshness`] | whether this member keeps up with the cluster |
 //! | [`secrets`] | sealing secrets, and opening them for workers |
 //! | `healing` | refusing calls and pausing loops while the state is corrupt |
 //! | `browse` | the dashboard's searches |
@@ -47,6 +48,7 @@ mod deploys;
 pub mod desired;
 mod executors;
 pub mod forward;
+pub mod freshness;
 mod healing;
 pub mod invoker;
 mod leases;
@@ -141,6 +143,7 @@ pub struct Server {
     /// The bounds that it was started with.
     pub bounds: Bounds,
     startup: Startup,
+    freshness: freshness::Gauge,
     timekeeper: Mutex<Timekeeper>,
     issuer: OnceLock<Arc<dyn cairn_model::io::issuer::Issuer>>,
     forwards: Mutex<routes::Forwards>,
@@ -217,6 +220,7 @@ impl Server {
             files,
             admission,
             startup,
+            freshness: Default::default(),
             forwarder,
             io,
             identity,

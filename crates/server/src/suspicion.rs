@@ -3,7 +3,7 @@
 //! | peer | who watches it | evidence |
 //! |---|---|---|
 //! | a server's invoker | the leader | it does not answer heartbeats, or its log falls behind |
-//! | a server's worker | the leader | it does not answer heartbeats |
+//! | a server's worker | the leader | it does not answer heartbeats, and does not go through another server |
 //! | a worker-only node | the server with its stream | the stream closes, or a poll is overdue |
 //! | a workflow host | the server with its stream | the stream closes; apply sees a late renewal by itself |
 //!
@@ -19,10 +19,10 @@ use cairn_model::ids::{Index, NodeId, Term};
 use cairn_model::limits::{ELECTION_TIMEOUT, SUSPICION_SILENCE, SUSPICIONS_MAX, TICK, WATCH_PATIENCE};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::suspicion::Peer;
-use cairn_model::proto::v1::{SetSuspicions, Suspicion};
+use cairn_model::proto::v1::{SetSuspicions, Suspicion, Worker};
 use cairn_model::rules::format;
-use cairn_model::time::Monotonic;
-use cairn_state::worker;
+use cairn_model::time::{ClusterTime, Monotonic};
+use cairn_state::{service, worker};
 use cairn_worker::Desired;
 use tokio::sync::Notify;
 
@@ -115,8 +115,10 @@ async fn watch_servers(server: &Server, election_timeout: Duration) -> Result<()
         let is_new = servers.leadership.is_some_and(|(_, began)| now < began + 2 * silence);
         changes.retain(|change| change.is_suspect || !is_new);
         for id in status.matched.keys().chain([&server.identity.id]) {
-            let is_suspect = suspects.get(id).is_some_and(|suspect| suspect.is_silent);
-            if let Some(row) = worker::find(&view.1, *id)?.filter(|row| row.is_suspect != is_suspect) {
+            let Some(row) = worker::find(&view.1, *id)? else { continue };
+            let is_silent = suspects.get(id).is_some_and(|suspect| suspect.is_silent);
+            let is_suspect = servers.suspects_worker(&row, is_silent, server.raft.cluster_time());
+            if row.is_suspect != is_suspect {
                 let peer = Some(Peer::Worker(id.0));
                 changes.push(Suspicion { peer, is_suspect, renewed_ms: row.renewed_ms, last_index: 0 });
             }
@@ -161,6 +163,8 @@ struct Servers {
     /// Those that looked suspect at the previous tick. One tick proves nothing: this server may have been paused, and
     /// not have read their frames yet.
     doubted: BTreeSet<NodeId>,
+    /// The silent servers whose workers have been suspects during this silence.
+    reported: BTreeSet<NodeId>,
     /// The state has listed no suspect, and need not be read again before this.
     settled_until: Monotonic,
 }
@@ -184,6 +188,7 @@ impl Servers {
             self.doubted = self.predecessor.into_iter().collect();
             self.commits.clear();
             self.stalled_until.clear();
+            self.reported.clear();
             self.settled_until = now;
         }
         let (_, began) = self.leadership.unwrap_or_default();
@@ -208,7 +213,19 @@ impl Servers {
                 suspects.insert(id, Suspect { last, is_silent: is_silent && is_confirmed });
             }
         }
+        self.reported.retain(|id| suspects.get(id).is_some_and(|suspect| suspect.is_silent));
         suspects
+    }
+
+    /// Whether a server's worker is to be a suspect. If it goes through another server, that one ends the suspicion, and
+    /// the worker is then trusted for as long as it renews its lease.
+    fn suspects_worker(&mut self, row: &Worker, is_silent: bool, now: ClusterTime) -> bool {
+        let id = NodeId(row.id);
+        if is_silent && row.is_suspect {
+            self.reported.insert(id);
+        }
+        let is_relayed = self.reported.contains(&id) && !row.is_suspect && !service::is_overdue(row, now);
+        is_silent && !is_relayed
     }
 
     /// The index that every log should have by now. A log that merely advances proves nothing: a slow disk does that too.

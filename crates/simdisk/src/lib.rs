@@ -287,6 +287,12 @@ impl SimDisk {
         self.set_capacity(used + bytes);
     }
 
+    /// The free space, in bytes.
+    pub fn free(&self) -> u64 {
+        let state = self.state.lock().unwrap();
+        state.capacity.saturating_sub(state.used())
+    }
+
     /// Simulates a power cut: `rng` decides which unsynced writes are kept, dropped or torn. The disk is off until the
     /// next boot.
     pub fn power_cut(&self, fate: PowerCut, rng: &mut RngStream) {

@@ -108,6 +108,8 @@ pub const OWN_DISKS: u32 = 10;
 pub const CLEAN_REFUSALS: u32 = 10;
 /// The first format in which an update's deadline starts again when a preparation is discarded.
 pub const DISCARDED_PREPARATIONS: u32 = 10;
+/// A server's worker may go through another server. An earlier leader would suspect that worker again and again.
+pub const RELAYED_WORKERS: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -1,5 +1,5 @@
-//! Streams the desired state to worker-only nodes. A *look* is one read of a worker's desired state, sent as a delta; a
-//! *question* is the worker's request for one.
+//! Streams the desired state to worker-only nodes, and to servers whose own state is late. A *look* is one read of a
+//! worker's desired state, sent as a delta; a *question* is the worker's request for one.
 //!
 //! ```text
 //!   question ──► one confirmed read ──► look ──► what has changed since the look before, and its end
@@ -29,7 +29,8 @@ use cairn_model::limits::{
 use cairn_model::proto::v1::suspicion::Peer;
 use cairn_model::proto::v1::watch_reply::Kind;
 use cairn_model::proto::v1::{self, LookEnd, MemberRole, RenewWorker, WatchReply, WatchRequest};
-use cairn_model::rules::format::SHARED_RENEWALS;
+use cairn_model::rules::format::{RELAYED_WORKERS, SHARED_RENEWALS};
+use cairn_model::rules::member::is_server;
 use cairn_model::time::{ClusterTime, Monotonic};
 use cairn_model::wire::Wire as _;
 use cairn_raft::transport::REMOVED;
@@ -83,6 +84,7 @@ impl v1::work_server::Work for WorkService {
             caller: Caller::of(&request),
             asks: request.into_inner(),
             worker: None,
+            is_server: false,
             seen: Index(0),
             sent: BTreeMap::new(),
             changes: None,
@@ -116,6 +118,8 @@ struct Watching {
     asks: Streaming<WatchRequest>,
     /// The worker's id and uuid; `None` before its first request.
     worker: Option<(NodeId, Bytes)>,
+    /// The worker belongs to a server whose own state is late.
+    is_server: bool,
     /// The applied index of the last look.
     seen: Index,
     /// The hash of each task as it was sent.
@@ -207,6 +211,10 @@ impl Watching {
     }
 
     fn report(&self, is_suspect: bool) {
+        // A server closes its stream when it has caught up. The leader sees by itself whether it is gone.
+        if is_suspect && self.is_server {
+            return;
+        }
         if let Some(v1::Worker { id, renewed_ms, .. }) = self.row {
             let peer = Some(Peer::Worker(id));
             self.server.suspicions.report(v1::Suspicion { peer, is_suspect, renewed_ms, last_index: 0 });
@@ -288,8 +296,10 @@ impl Watching {
             return Err(Status::unauthenticated(CREDENTIAL_INVALID));
         }
         let found = member::find(rows, *id).map_err(internal)?.filter(|member| member.uuid == *uuid);
+        self.is_server = found.as_ref().is_some_and(is_server);
         let address = match found {
             Some(member) if member.role() == MemberRole::Worker => member.address,
+            Some(member) if self.is_server && head.format >= RELAYED_WORKERS => member.address,
             Some(member) if member.role() == MemberRole::Removed => {
                 sometimes!("a worker without state was told that it was removed");
                 let mut status = Status::failed_precondition(format!("worker {id} was removed"));
@@ -331,13 +341,14 @@ impl Watching {
         self.row = worker::find(rows, id).map_err(internal)?;
         let forwards = self.server.forwards_of(head, rows, id).map_err(internal)?;
         let paths = v1::WorkerPaths { address: address.clone(), forwards };
+        let servers = member::servers(rows).map_err(internal)?;
         let end = LookEnd {
             applied_index: index.0,
             epoch: self.row.as_ref().map_or(0, |worker| worker.epoch),
             answered: asked.unwrap_or(self.end.answered),
             tasks: self.sent.len() as u64,
             address,
-            servers: member::servers(rows).map_err(internal)?.into_iter().map(|member| member.address).collect(),
+            servers: servers.into_iter().filter(|member| member.id != id.0).map(|member| member.address).collect(),
             volumes: work.map(|work| work.encode_to_vec().into()),
             peers: peers.unwrap_or_default().encode_to_vec().into(),
             paths: paths.encode_to_vec().into(),

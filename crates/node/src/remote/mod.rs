@@ -246,9 +246,15 @@ impl Remote {
 
     /// Keeps a stream open, failing over between servers. Returns only when the worker is removed.
     pub async fn run(self: Arc<Self>) {
-        let mut jitter = self.io.rng.stream("watch");
         // A random start spreads workers over the servers.
-        let mut rotation = Rotation::starting_at(jitter.range(0, u64::from(u16::MAX)) as usize);
+        let first = self.io.rng.stream("first server").range(0, u64::from(u16::MAX));
+        self.run_from(first as usize).await;
+    }
+
+    /// Like [`Self::run`], and begins with the server at this position.
+    pub(crate) async fn run_from(&self, first: usize) {
+        let mut jitter = self.io.rng.stream("watch");
+        let mut rotation = Rotation::starting_at(first);
         let mut backoff = Backoff::new(RECONNECT_PAUSE_MIN, WATCH_PERIOD);
         let mut failures = 0u32;
         loop {
@@ -261,14 +267,11 @@ impl Remote {
             let served = {
                 let mut known = self.lock();
                 known.removed |= removed;
-                known.look.iter_mut().for_each(|look| look.live = false);
-                known.takes_renewals = false;
-                known.renewal = None;
                 let served = known.answered > looks_before;
                 known.is_refused = is_refused || known.is_refused && !served;
                 served
             };
-            self.changed.notify_waiters();
+            self.note_closed();
             if removed {
                 tracing::error!("this worker was removed from the cluster");
                 return;
@@ -285,6 +288,31 @@ impl Remote {
             failures = failures.wrapping_add(1);
             self.io.clock.sleep(backoff.fail_with_jitter(&mut jitter)).await;
         }
+    }
+
+    /// Records that no stream is open. The last view stays.
+    pub(crate) fn note_closed(&self) {
+        {
+            let mut known = self.lock();
+            known.look.iter_mut().for_each(|look| look.live = false);
+            known.takes_renewals = false;
+            known.renewal = None;
+        }
+        self.changed.notify_waiters();
+    }
+
+    /// Replaces the servers to try, of which there must be at least one.
+    pub(crate) fn set_servers(&self, servers: Vec<Address>) {
+        let known = &mut *self.lock();
+        if known.servers != servers {
+            known.client = client(&self.io, &servers, &self.seeds);
+            known.servers = servers;
+        }
+    }
+
+    /// The log index of the last view.
+    pub(crate) fn index(&self) -> Option<Index> {
+        self.lock().look.as_ref().map(|look| look.index)
     }
 
     /// Receives views from one server. Returns why the stream ended.
@@ -414,10 +442,6 @@ impl Remote {
             let moved = known.server.as_ref().is_some_and(|before| before != server);
             sometimes!(moved, "a worker's stream moved to another server");
             known.server = Some(server.clone());
-            if known.servers != servers {
-                known.client = client(&self.io, &servers, &self.seeds);
-                known.servers = servers;
-            }
             known.volumes = volumes;
             known.peers = peers;
             known.paths = paths;
@@ -427,6 +451,7 @@ impl Remote {
             known.lacks_sealing_key = end.lacks_sealing_key;
             (known.look, known.address) = (Some(look), Some(address));
         }
+        self.set_servers(servers);
         self.changed.notify_waiters();
         Ok(())
     }

@@ -30,6 +30,7 @@ use cairn_model::proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, Watch
 use cairn_model::time::Monotonic;
 use cairn_model::wire::Wire;
 use cairn_server::budget::Room;
+use cairn_server::freshness::Freshness;
 use cairn_server::{Caller, Server, internal};
 use cairn_state::auth::Auth;
 use cairn_state::kv::{Change, Store};
@@ -144,9 +145,13 @@ impl Watching {
                 }
             };
             let left_alone = async {
-                match *requires_leader {
-                    true => server.without_leader(*alone_since).await,
-                    false => std::future::pending().await,
+                if !*requires_leader {
+                    return std::future::pending().await;
+                }
+                tokio::select! {
+                    biased;
+                    () = server.without_leader(*alone_since) => {}
+                    () = server.await_freshness(|it| it == Freshness::Stale) => {}
                 }
             };
             tokio::select! {
