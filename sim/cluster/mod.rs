@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use cairn_model::history::History;
 use cairn_model::ids::{Address, NodeId};
-use cairn_model::limits::KEYS_QUOTA;
+use cairn_model::limits::{FREE_SPACE_FLOOR, KEYS_QUOTA};
 use cairn_model::proto::etcdserverpb::ResponseHeader;
 use cairn_node::{NodeBuilder, Offer, Origin};
 use cairn_raft::core::Flow;
@@ -47,7 +47,7 @@ use crate::oracle::promise::Promised;
 use crate::oracle::sessions::Sessions;
 use crate::oracle::timers::ClockSwitches;
 use crate::oracle::watch::Watch;
-use crate::oracle::{answered, bounds, fail_stops};
+use crate::oracle::{answered, bounds, fail_stops, serving, space};
 use crate::plan::Plan;
 use crate::plan::draws::{Draws, Extra};
 use crate::plan::fault::{Fault, Place};
@@ -316,6 +316,11 @@ impl Cluster {
                     let checks = node.state().map(|state| {
                         io.spawn.spawn("checks", Box::pin(check_state(member.clone(), state, cluster.clone())))
                     });
+                    let probe = node.state().map(|_| {
+                        let probe = serving::probe(node.identity().id, node.channel(), io.clock.clone(), watch.clone());
+                        let disk = space::measure(node.identity().id, io.clone(), watch.clone());
+                        [io.spawn.spawn("probe", Box::pin(probe)), io.spawn.spawn("measure", Box::pin(disk))]
+                    });
                     let _revisions = compacts.then(|| {
                         let note = move |revision| {
                             watch.on_revision(revision);
@@ -337,7 +342,7 @@ impl Cluster {
                             Ok(())
                         });
                     }
-                    drop(checks);
+                    drop((checks, probe));
                     member.backups.lock().unwrap().clear();
                     node.stop().await;
                     // The channel would keep the node's files open.
@@ -414,6 +419,11 @@ impl Cluster {
         self.audit.lock().unwrap().run(&truth, state);
     }
 
+    fn is_short_of_space(&self, id: NodeId) -> bool {
+        let host = self.servers().iter().find(|member| member.id() == Some(id)).map(|member| &member.host);
+        host.is_some_and(|host| host.is_up() && host.disk.free() < FREE_SPACE_FLOOR)
+    }
+
     /// Whether a member is behind, and the plan's tiny chunks or appends keep it so for seconds.
     fn catches_up_slowly(&self, id: NodeId) -> bool {
         // So many entries take about a second if each needs a round trip.
@@ -470,8 +480,7 @@ impl Cluster {
             if fail_stops::could_not_join(stop) && is_long_after_faults {
                 return false;
             }
-            fail_stops::is_excused(&self.plan, stop, |place| self.id(place))
-                || known::excuses("crash", &fail_stops::report(stop))
+            fail_stops::is_excused(&self.plan, stop, |place| self.id(place)) || known::excuses("crash", &stop.why)
         };
         self.world.timed_fail_stops().into_iter().find(|stop| !is_excused(stop)).map(|(_, stop)| stop)
     }
@@ -487,6 +496,7 @@ async fn check_state(member: Arc<Member>, state: StateReader, cluster: Weak<Clus
         }
         cluster.note_unsound_machines();
         cost::of("audit", || cluster.run_audit(&state));
+        member.id().into_iter().for_each(|id| space::check(id, |id| cluster.is_short_of_space(id), &cluster.watch));
         reach::note_events(&state);
         if number.is_multiple_of(AUDITS_PER_STATE_CHECK) {
             bounds::check_running(&member.host, &state, &cluster.watch.violations);

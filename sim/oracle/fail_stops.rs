@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use cairn_simdisk::{DISK_ERROR, Suffered, UNREADABLE};
+use cairn_simdisk::{DISK_ERROR, Suffered};
 
 use crate::host::network::HostId;
 use crate::host::world::FailStop;
 use crate::plan::Plan;
 use crate::plan::fault::{Fault, Place};
-use crate::record::mark;
 
 /// How redb refuses a call after an earlier one has failed.
 const AFTER_ERROR: &str = "Previous I/O error";
@@ -19,14 +18,6 @@ pub(crate) const JOIN_MAX: Duration = Duration::from_secs(70);
 /// Whether a node has given up joining. The operator starts it again.
 pub(crate) fn could_not_join(stop: &FailStop) -> bool {
     stop.why.contains("could not join the cluster within")
-}
-
-/// Why a node has stopped. After a failed read, redb refuses all calls without naming the cause, so this adds it.
-pub(crate) fn report(stop: &FailStop) -> String {
-    if stop.why.contains(AFTER_ERROR) && stop.suffered.rotten && mark::count("a block could not be read") > 0 {
-        return format!("{} (after a {UNREADABLE})", stop.why);
-    }
-    stop.why.clone()
 }
 
 /// Whether a disk fault or the plan explains a fail-stop. `host` maps a place to its host.

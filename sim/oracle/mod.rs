@@ -5,9 +5,9 @@
 //! decoding formats.
 //!
 //! Some properties are visible to only one component, and are not in that list: [`attempts`] and `processes` are called
-//! by the simulated processes, [`answered`] by a client, `audit`, [`fail_stops`] and [`budget`] by the cluster,
-//! [`outcomes`], [`jobs`],
-//! [`objects`], `placement`, `problems`, [`services`], `teams` and [`workflows`] by their loads.
+//! by the simulated processes, [`answered`] by a client, `audit`, `serving`, [`fail_stops`] and [`budget`] by the
+//! cluster, [`outcomes`], [`jobs`], [`objects`], `placement`, `problems`, [`services`], `teams` and [`workflows`] by
+//! their loads.
 
 pub mod actors;
 pub mod answered;
@@ -52,7 +52,9 @@ pub(crate) mod repositories;
 pub mod revisions;
 pub(crate) mod served;
 pub mod services;
+pub(crate) mod serving;
 pub mod sessions;
+pub(crate) mod space;
 pub(crate) mod teams;
 pub mod timers;
 pub mod tuples;
@@ -178,6 +180,7 @@ impl Oracles {
             Box::<auto_compaction::AutoCompaction>::default(),
             Box::<timers::ClockSwitches>::default(),
             Box::<audit::Orders>::default(),
+            Box::<space::Space>::default(),
             Box::new(far::Far),
             Box::<failover::Recovery>::default(),
             Box::new(exactly_once::ExactlyOnce),

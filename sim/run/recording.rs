@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::{Recording, Run, Verdict};
 use crate::bugs::known;
-use crate::oracle::fail_stops;
 use crate::record::trace::{Column, Note};
 
 impl Run {
@@ -53,7 +52,7 @@ impl Run {
         }
         let stops = self.cluster.world.timed_fail_stops();
         for (at, stop) in &stops {
-            if let Some(known) = known::shown_by("crash", &fail_stops::report(stop)) {
+            if let Some(known) = known::shown_by("crash", &stop.why) {
                 add(*at, "known failure", format!("{}: host {} stopped: {}", known.name, stop.host, stop.why));
             }
         }

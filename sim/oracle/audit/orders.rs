@@ -34,6 +34,8 @@ pub(crate) struct Orders {
     pub(super) has_written_address: bool,
     /// The tasks that users have stopped.
     pub(super) stopped: BTreeSet<u64>,
+    /// The number of puts outside of transactions.
+    pub(crate) puts: u64,
 }
 
 impl Orders {
@@ -131,6 +133,7 @@ impl Oracle for Orders {
                     continue;
                 }
                 Kind::Put(put) => {
+                    self.puts += 1;
                     self.note_keys(&Request::RequestPut(put));
                     continue;
                 }

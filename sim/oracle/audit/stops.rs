@@ -90,17 +90,8 @@ fn losses(scene: &Scene<'_>) {
         // A machine has other links than the one that is broken.
         let is_own = scopes.contains(&Scope::Machine(place));
         if !is_own && scene.could_work(Needs::Quorum, from, true) {
-            let plan = scene.truth.plan;
-            let disturbed = match Vec::from_iter(
-                scopes.into_iter().filter(|it| (0..plan.nodes).any(|server| it.touches(server))),
-            )[..]
-            {
-                [link @ Scope::Link(_, other)] if link.touches(place) && other < plan.nodes => {
-                    "its link to another server was broken".into()
-                }
-                _ => scene.describe_disturbances(from),
-            };
-            let role = plan.role(place);
+            let disturbed = scene.describe_disturbances(from);
+            let role = scene.truth.plan.role(place);
             let what = format!("attempt {token} of task {task} at place {place} ({role:?}) ended as {reason:?}");
             scene.violate(ELSEWHERE, format!("{what}; {disturbed}"));
         }
