@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cairn_model::limits::WORKER_RENEWAL;
+use cairn_raft::log::VOTE_FILE;
 use cairn_simdisk::Damage;
 use cairn_simdisk::{Files, PowerCut};
 use futures_util::future::join;
@@ -30,6 +31,8 @@ const ROOM_NOTICED: Duration = Duration::from_secs(60);
 const CUT_PATIENCE: Duration = Duration::from_secs(3);
 /// The share of disks that report damage as a read error, in thousandths.
 const CHECKSUMS_PERMILLE: u64 = 200;
+/// The share of damaged logs that lose their end, in thousandths.
+const TRUNCATED_PERMILLE: u64 = 300;
 /// The maximum number of power cuts during a host's first start.
 const BIRTHS_MAX: u64 = 4;
 /// The extra delay of calls and replies to a delayed member. It is short enough that they still arrive in time.
@@ -200,9 +203,19 @@ impl Cluster {
                 // Set before the damage, so that no other member is lost meanwhile.
                 self.members[node].rotten.store(true, Ordering::Relaxed);
                 self.members[node].doubtful.store(true, Ordering::Relaxed);
+                let has_copy = host(node).disk.durable(VOTE_FILE).boot().size(VOTE_FILE).is_ok_and(|bytes| bytes > 0);
+                let can_repair = files == Files::Log && has_copy && host(node).disk.counts().rotten == 0;
+                self.members[node].can_repair.store(can_repair, Ordering::Relaxed);
                 let rng = &mut self.world.rng.stream(&format!("rot at {:?}", TimeHandle::current().elapsed()));
                 if self.world.rng.stream(&format!("checksums {node}")).chance(CHECKSUMS_PERMILLE) {
                     host(node).disk.add_checksums();
+                }
+                if files == Files::Log && rng.chance(TRUNCATED_PERMILLE) {
+                    host(node).down(Down::Kill);
+                    self.watch.on_lost(host(node));
+                    host(node).disk.truncate_log(1000 - permille.min(1000));
+                    sleep(down).await;
+                    return self.judge_rotten(node).await;
                 }
                 if stopped {
                     self.stop(node, true).await;

@@ -134,9 +134,21 @@ impl Cluster {
             // The oracles resume checking its disk.
             self.watch.on_own(&member.host, member.id());
         } else {
+            self.check_repair(member);
             self.replace(place, Duration::ZERO).await;
         }
         member.doubtful.store(false, Ordering::Relaxed);
+    }
+
+    /// A member that has peers needs no operator for a damaged log (promised in docs/guides/recovery.md).
+    fn check_repair(&self, member: &Member) {
+        let has_peers = self.watch.voters().is_some_and(|voters| voters.len() > 1);
+        if member.can_repair.load(Ordering::Relaxed) && has_peers && member.host.disk.counts().failed == 0 {
+            let stops = self.world.fail_stops().into_iter().filter(|stop| stop.host == member.host.id);
+            for stop in stops.filter(|stop| stop.why.contains("cairn reset")) {
+                self.watch.violations.add("a damaged log is repaired", stop.why);
+            }
+        }
     }
 
     /// Waits up to [`LOSS_PATIENCE`] until the cluster can tolerate a member's loss, and returns whether it can. While

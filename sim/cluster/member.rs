@@ -28,6 +28,8 @@ pub struct Member {
     pub(crate) rotten: AtomicBool,
     /// Its disk was corrupted, and it is not yet known whether the node survives that.
     pub(super) doubtful: AtomicBool,
+    /// Only its log was corrupted, and it has a second copy of its vote.
+    pub(super) can_repair: AtomicBool,
     /// Its disk was replaced. It must not join before its old id is removed.
     pub(super) waiting: AtomicBool,
     /// How often it has moved to another address.
@@ -58,6 +60,7 @@ impl Member {
             founded,
             rotten,
             doubtful,
+            can_repair: AtomicBool::new(false),
             waiting,
             moves,
             removed,

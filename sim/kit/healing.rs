@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use cairn_node::{NodeBuilder, Retention};
+use cairn_raft::log::VOTE_FILE;
 use cairn_sdk::client::Client;
-use cairn_simdisk::{Damage, Files};
+use cairn_simdisk::{Damage, DiskOp, Files};
 
-use super::{Simulation, simulate_with};
+use super::{Simulation, simulate, simulate_with};
 use crate::host::world::{self, Seed};
 use crate::oracle::disks::is_intact;
 
@@ -46,6 +47,11 @@ impl Simulation {
 
     fn rot_state(&self, member: usize) {
         self.0.members[member].rot(Damage::Flipped, Files::State, 1_000);
+        assert!(!is_intact(&self.0.members[member]));
+    }
+
+    fn rot_log(&self, member: usize) {
+        self.0.members[member].rot(Damage::Flipped, Files::Log, 200);
         assert!(!is_intact(&self.0.members[member]));
     }
 
@@ -155,16 +161,94 @@ fn before_format_9_the_scrub_only_lists_the_damage() {
 }
 
 #[test]
-fn the_scrub_stops_a_member_whose_log_is_damaged() {
+fn the_scrub_repairs_the_log_of_a_member_that_the_quorum_needs() {
+    let with_long_log = |node: NodeBuilder| node.scrub_pause(Duration::from_secs(1));
+    simulate_with(0..3, with_long_log, |sim| async move {
+        sim.write_keys().await;
+        sim.kill_member(2);
+        sim.0.members[1].disk.add_checksums();
+        for member in 0..2 {
+            sim.rot_log(member);
+            sim.sleep(HEALING_MAX).await;
+            assert!(is_intact(&sim.0.members[member]), "member {member}");
+        }
+        sim.restart_members();
+        sim.write_keys().await;
+        assert_eq!(sim.damaged_disks().await, 2);
+        sim.check_keys(2).await;
+    });
+}
+
+#[test]
+fn a_member_that_starts_on_a_damaged_log_gets_its_entries_back_under_the_same_leader() {
+    simulate(0..3, |sim| async move {
+        sim.write_keys().await;
+        let term = async || sim.run(|client| async move { client.status().await.unwrap().term }).await;
+        let before = term().await;
+        // The share of the log that is left, or else none for flipped bits.
+        for left in [None, Some(999), Some(500), Some(0)] {
+            sim.kill_member(1);
+            match left {
+                Some(permille) => sim.0.members[1].disk.truncate_log(permille),
+                None => sim.rot_log(1),
+            }
+            sim.restart_members();
+            sim.check_keys(1).await;
+            sim.sleep(Duration::from_secs(1)).await;
+            assert!(is_intact(&sim.0.members[1]), "{left:?}");
+            sim.write_keys().await;
+        }
+        assert_eq!(term().await, before);
+    });
+}
+
+#[test]
+fn a_member_that_has_lost_an_entry_elects_no_leader_that_lacks_it() {
+    simulate(0..3, |sim| async move {
+        sim.sleep(Duration::from_secs(1)).await;
+        sim.kill_member(2);
+        sim.write_keys().await;
+        (0..2).for_each(|member| sim.kill_member(member));
+        sim.0.members[1].disk.truncate_log(1);
+        // The loss outlasts a restart.
+        for _ in 0..2 {
+            sim.restart_members();
+            sim.kill_member(0);
+            let read = sim.run(|client| async move { client.get(&[0]).await }).await;
+            assert!(read.is_err(), "{read:?}");
+            sim.cut_power(1);
+        }
+        sim.restart_members();
+        sim.check_keys(1).await;
+    });
+}
+
+#[test]
+fn a_leader_that_fails_to_read_its_log_once_still_catches_a_follower_up() {
+    let reads_from_disk = |node: NodeBuilder| node.log_kept(Retention { in_memory: 0, ..Retention::default() });
+    simulate_with(0..2, reads_from_disk, |sim| async move {
+        sim.kill_member(2);
+        sim.write_keys().await;
+        sim.0.members[0].disk.fail_next(Some(DiskOp::Read));
+        sim.restart_members();
+        sim.check_keys(2).await;
+        assert_eq!(sim.damaged_disks().await, 1);
+    });
+}
+
+#[test]
+fn a_member_without_the_copy_of_its_vote_stops() {
     let test = |world| async move {
-        let sim = Simulation::new(world, std::sync::Arc::new(|node| node.scrub_pause(Duration::from_secs(1))));
+        let sim = Simulation::new(world, std::sync::Arc::new(|node| node));
         sim.form().await;
         sim.write_keys().await;
-        sim.0.members[0].rot(Damage::Flipped, Files::Log, 100);
-        sim.sleep(HEALING_MAX).await;
-        sim.check_keys(1).await;
+        sim.kill_member(1);
+        sim.rot_log(1);
+        sim.0.members[1].disk.boot().remove(VOTE_FILE).unwrap();
+        sim.restart_members();
+        sim.check_keys(0).await;
         sim.0.world.fail_stops()
     };
     let stops = world::run(Seed(1), Default::default(), test).unwrap();
-    assert!(matches!(&stops[..], [stop] if stop.why.contains("--state-only")), "{stops:?}");
+    assert!(matches!(&stops[..], [stop] if stop.why.contains("no intact second copy")), "{stops:?}");
 }

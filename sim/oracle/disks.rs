@@ -3,7 +3,7 @@
 //! recovery for consensus-based storage", 2018).
 
 use cairn_node::state_machine::open_state;
-use cairn_raft::log::Log;
+use cairn_raft::log::{DAMAGED_LOG, Log};
 use cairn_simdisk::SimDisk;
 use cairn_state::format;
 use cairn_state::machine::SET_ASIDE;
@@ -41,7 +41,8 @@ pub(crate) fn is_intact(host: &Host) -> bool {
     let copy = SimDisk::new("a copy".into());
     copy.swap(host.disk.copy());
     let disk = copy.boot();
-    Log::open(&*disk).and_then(|log| open_state(&disk, &log, format::NEWEST)).is_ok()
+    let Ok(log) = Log::open(&*disk) else { return false };
+    !log.has_loss() && open_state(&disk, &log, format::NEWEST).is_ok()
 }
 
 /// Checks the disks at the end of a run.
@@ -51,8 +52,10 @@ impl Oracle for Durability {
     /// Checks that the state opens, and that its stored digest matches its rows.
     fn on_disk(&self, host: &Host, _: &Evidence<'_>, violations: &Violations) {
         let disk = host.disk.boot();
-        if disk.size(SET_ASIDE).is_ok() && host.disk.counts().rotten == 0 {
-            violations.add("only a damaged state is replaced", format!("host {} has set its state aside", host.id));
+        // A failed read counts as damage.
+        let is_sound = host.disk.counts().rotten == 0 && host.disk.counts().failed == 0;
+        for name in [SET_ASIDE, DAMAGED_LOG].into_iter().filter(|name| is_sound && disk.size(name).is_ok()) {
+            violations.add("only a damaged file is replaced", format!("host {} has {name}", host.id));
         }
         for name in disk.list().unwrap_or_default() {
             let mut bytes = vec![0; disk.size(&name).unwrap_or(0) as usize];

@@ -170,9 +170,11 @@ impl Look {
         let now = disk.counts();
         if now.syncs > self.at.syncs {
             disk.copy_durable(LOG_FILE, &self.copy);
+            // A member replaces a log that is damaged.
+            let is_sound = now.rotten == 0 && now.failed == 0;
             match self.journal.catch_up() {
-                Ok(()) => self.promised = Promised::in_journal(&self.journal)?,
-                Err(_) => *self = Self::at(disk)?,
+                Ok(()) if is_sound => self.promised = Promised::in_journal(&self.journal)?,
+                Ok(()) | Err(_) => *self = Self::at(disk)?,
             }
             self.at = now;
         }

@@ -99,6 +99,7 @@ pub const MARKS: &[&str] = &[
     "a maintenance found damage",
     "a maintenance missed a backup",
     "a majority served while others stayed broken",
+    "a member got back the entries that it had lost",
     "a member of a group gave a letter back",
     "a member proposed a command of unknown outcome again",
     "a member said that it is elsewhere than the state has it",

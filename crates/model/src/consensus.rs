@@ -65,6 +65,9 @@ pub struct Status {
 
 /// The file that holds the log.
 pub const LOG_FILE: &str = "log";
+/// The file that says how far the log was written.
+#[doc(hidden)]
+pub const LOG_END_FILE: &str = "log-end";
 
 /// A state machine has found wrong bytes in its file. It applies nothing until a snapshot replaces that file.
 #[derive(Debug)]
@@ -126,6 +129,12 @@ pub trait StateMachine: Send + 'static {
     /// gets a snapshot.
     fn replay_floor(&self) -> Index {
         Index(0)
+    }
+
+    /// Whether all members can help one whose log has lost entries, and none can go back to a release that cannot.
+    #[doc(hidden)]
+    fn allows_log_recovery(&self) -> bool {
+        false
     }
 
     /// Creates a probe. Any reader of the state may be the first to meet a corruption, so Raft polls for it.

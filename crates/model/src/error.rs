@@ -269,8 +269,8 @@ impl Fault {
         Self { what: what.into(), source: Some(source), is_corruption }
     }
 
-    /// A fault that says that a state file has wrong bytes. Unlike other faults it need not stop the member, because a
-    /// peer can replace the state.
+    /// A fault that says that a state file or the log has wrong bytes. Unlike other faults it need not stop the member,
+    /// because a peer can replace what is lost.
     #[doc(hidden)]
     pub fn corruption(what: impl Into<String>) -> Self {
         Self { what: what.into(), source: None, is_corruption: true }

@@ -12,7 +12,7 @@ use cairn_model::proto::v1::DeclareDead;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::wire::Wire as _;
-use cairn_raft::log::{Log, RETIRED};
+use cairn_raft::log::{END_FILE, Log, NEW_FILE, RETIRED, VOTE_FILE};
 use cairn_worker::{Desired, Refusal};
 
 use crate::{former, join};
@@ -99,7 +99,8 @@ pub(crate) async fn leave(io: &Io, keeps_attempts: bool) -> Result<(), Fault> {
     let names = io.disk.list().context(what)?;
     // The log goes last: a directory with a state must never have an empty log.
     let states = names.iter().filter(|name| name.starts_with("state-") && name.ends_with(".redb"));
-    let states = states.chain(names.iter().filter(|name| *name == crate::divergence::MARK));
+    let companions = [crate::divergence::MARK, VOTE_FILE, END_FILE, NEW_FILE];
+    let states = states.chain(names.iter().filter(|name| companions.contains(&name.as_str())));
     io.disk.set_note([0; 16]);
     crate::certificate::forget(&*io.disk)?;
     for name in states.map(String::as_str).chain([LOG_FILE]) {

@@ -3,7 +3,7 @@
 //! | damage in | what follows |
 //! |---|---|
 //! | the state | The leader replaces it. If no other voter can help, the member goes on, and lists a problem. |
-//! | the log | The member stops in order, so that its state has all that it has acknowledged. |
+//! | the log | The member writes a new file. A checkpoint takes the place of damaged entries. |
 //! | a blob | The copy is deleted, and fetched from another server. |
 
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use cairn_model::io::as_member;
 use cairn_model::problems::RECOVERY;
 use cairn_model::proto::v1::StatusRequest;
 use cairn_model::proto::v1::cluster_client::ClusterClient;
+use cairn_raft::log::DAMAGED_LOG;
 use cairn_server::Server;
 use cairn_server::pool::Pool;
 use cairn_state::format;
@@ -81,14 +82,7 @@ async fn log(server: &Server, pause: Duration) -> Result<(), Fault> {
     let mut has_ended = true;
     loop {
         server.io.clock.sleep(if has_ended { pause } else { STEP_PERIOD }).await;
-        match server.raft.scrub_log(LOG_STEP_BYTES).await {
-            Ok(is_at_end) => has_ended = is_at_end,
-            Err(damage) => {
-                sometimes!("a scrub found a damaged log");
-                server.raft.stop().await;
-                return Err(damage);
-            }
-        }
+        has_ended = server.raft.scrub_log(LOG_STEP_BYTES).await;
     }
 }
 
@@ -126,6 +120,12 @@ pub(crate) fn describe_damage(server: &Server) -> String {
         return format!(
             "Member {id} has replaced a damaged state file, and has lost no data. Check its disk, and then delete the \
              file {SET_ASIDE} in its data directory."
+        );
+    }
+    if server.has_damaged_log.load(Ordering::Relaxed) {
+        return format!(
+            "Member {id} has repaired a damaged log. Check its disk. When the member is up to date, delete the file \
+             {DAMAGED_LOG} in its data directory."
         );
     }
     String::new()

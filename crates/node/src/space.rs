@@ -18,6 +18,7 @@ use cairn_model::io::{Disk, Worker, own};
 use cairn_model::limits::{BALLAST_BYTES, SPACE_PERIOD};
 use cairn_model::proto::v1::StatusRequest;
 use cairn_model::proto::v1::cluster_client::ClusterClient;
+use cairn_raft::log::DAMAGED_LOG;
 use cairn_server::Server;
 use cairn_state::machine::SET_ASIDE;
 use cairn_state::member;
@@ -51,7 +52,7 @@ pub(crate) fn make_room(disk: &dyn Disk, floor: u64) -> bool {
     short && have() && disk.remove(BALLAST).is_ok()
 }
 
-/// Owns the ballast file, and checks on request how much space is free, and whether a damaged state file takes some.
+/// Owns the ballast file, and checks on request how much space is free, and whether a damaged file takes some.
 struct Keeper {
     server: Arc<Server>,
     floor: u64,
@@ -107,6 +108,8 @@ impl Worker for Keeper {
         self.look();
         let has_set_aside = self.server.io.disk.size(SET_ASIDE).is_ok();
         self.server.has_set_aside.store(has_set_aside, Ordering::Relaxed);
+        let has_damaged_log = self.server.io.disk.size(DAMAGED_LOG).is_ok();
+        self.server.has_damaged_log.store(has_damaged_log, Ordering::Relaxed);
     }
 }
 

@@ -8,7 +8,7 @@ use cairn_model::error::{Context, Fault};
 use cairn_model::ids::{Address, NodeId};
 use cairn_model::io::Listener;
 use cairn_model::limits;
-use cairn_raft::log::{Identity, Log};
+use cairn_raft::log::Identity;
 use cairn_raft::manager::{self, Setup};
 use cairn_server::freshness::Freshness;
 use cairn_server::invoker::Invoker;
@@ -23,7 +23,7 @@ use crate::api::Health;
 use crate::identity::{check_role, draw_uuid, establish};
 use crate::join::{Joins, Whereabouts};
 use crate::relay::Relay;
-use crate::state_machine::StateSnapshots;
+use crate::state_machine::{StateSnapshots, open_log};
 use crate::{
     Life, Node, NodeBuilder, Origin, Role, Serving, api, controllers, join, observe, space, wait_confirmed, worker_only,
 };
@@ -70,7 +70,7 @@ impl NodeBuilder {
         divergence::check_mark(&*io.disk)?;
         salvage::warn_of_interruption(&*io.disk);
         space::make_room(&*io.disk, self.free_space_floor);
-        let mut log = Log::open(&*io.disk)?;
+        let mut log = open_log(&*io.disk)?;
         let uuid = log.uuid(|| draw_uuid(&io))?;
         let found = log.joined()?;
         let was_member = found.is_some();

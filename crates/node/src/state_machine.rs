@@ -7,7 +7,7 @@ use cairn_model::error::{Fault, ImportError};
 use cairn_model::ids::Index;
 use cairn_model::io::Disk;
 use cairn_model::proto::v1::{RaftSnapshot, SnapshotBody};
-use cairn_raft::log::Log;
+use cairn_raft::log::{self, Log};
 use cairn_raft::snapshot::Snapshots;
 use cairn_state::defragment::Defragmenter;
 use cairn_state::machine::{State, StateReader, head_digest, with_remedy};
@@ -79,6 +79,18 @@ impl Snapshots for StateSnapshots {
     fn discard(&mut self, index: Index) -> Result<(), Fault> {
         self.import.take_if(|(building, _)| *building == index);
         snapshot::remove(&*self.disk, index)
+    }
+}
+
+/// Opens a member's log, and repairs it first if it is damaged.
+pub(crate) fn open_log(disk: &dyn Disk) -> Result<Log, Fault> {
+    let damage = match Log::open(disk) {
+        Err(fault) if fault.is_corruption() => fault,
+        opened => return opened,
+    };
+    match log::repair(disk, &|installed| State::find_checkpoint(disk, installed)) {
+        Ok(()) => Log::open(disk),
+        Err(why) => Err(Fault::new(format!("{damage}. The member cannot repair it: {why}"))),
     }
 }
 

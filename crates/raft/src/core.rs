@@ -18,10 +18,12 @@
 //! 9. Leader stickiness: a member that has heard from a leader, or may have before it restarted, supports no other
 //!    candidate for an election timeout, except in a leadership transfer. If the leader's port refuses connections, that
 //!    is the shortest timeout that may be configured. The leader lease (`raft/reads`) depends on this.
+//! 10. A member whose log has lost entries votes as if it still had them, and does not campaign (`core/loss`).
 
 mod compaction;
 mod early_election;
 mod healing;
+mod loss;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -144,6 +146,7 @@ pub struct Core {
     taking: Option<Index>,
     kept: compaction::Kept,
     healing: healing::Healing,
+    recovery: loss::Recovery,
     /// The last index that this member has acknowledged, and in which term.
     acknowledged: Option<(Index, Term)>,
     stage: Option<Announced>,
@@ -251,6 +254,7 @@ impl Core {
             acknowledged: None,
             kept: compaction::Kept::default(),
             healing: healing::Healing::default(),
+            recovery: loss::Recovery::new(recovered.incarnation),
             stage: None,
             leaving: Index(0),
             changes,
@@ -284,7 +288,10 @@ impl Core {
             sometimes!("a tick was skipped while a write was not durable");
             return;
         }
-        if self.is_corrupt() && !leads {
+        self.maybe_end_loss();
+        if self.has_loss() {
+            self.tick_without_campaign();
+        } else if self.is_corrupt() && !leads {
             self.tick_while_corrupt();
         } else if self.raw.tick() && !leads {
             self.attempts += 1;
@@ -298,7 +305,7 @@ impl Core {
     /// Campaigns at once if this member is the only voter, since there can be no other candidate.
     pub fn maybe_campaign_alone(&mut self) {
         // raft-rs would refuse, with a warning, while a committed change of membership is not applied.
-        let is_ready = !self.is_writing() && !self.has_unapplied_change() && !self.is_corrupt();
+        let is_ready = !self.is_writing() && !self.has_unapplied_change() && !self.is_corrupt() && !self.has_loss();
         if self.is_alone() && self.raw.raft.state == StateRole::Follower && is_ready {
             sometimes!("a sole voter campaigned at once");
             let _ = self.raw.campaign();
@@ -310,8 +317,12 @@ impl Core {
     ///
     /// # Errors
     /// It is malformed; nothing has changed.
-    pub fn step(&mut self, message: Message) -> Result<(), InvalidMessage> {
+    pub fn step(&mut self, mut message: Message) -> Result<(), InvalidMessage> {
+        let is_rejected = self.screen_heartbeat(&mut message);
         self.check(&message)?;
+        if self.is_barred_by_loss(&message) {
+            return Ok(());
+        }
         let (kind, from, term) = (message.get_msg_type(), message.from, message.term);
         if kind == MessageType::MsgReadIndex && !self.leads() {
             // raft-rs would forward it under the sender's id. Drop it; the sender retries.
@@ -330,6 +341,7 @@ impl Core {
             return Ok(());
         }
         if kind == MessageType::MsgHeartbeatResponse && self.leads() && term == self.raw.raft.term {
+            self.note_loss_report(&message);
             self.note_snapshot_request(NodeId(from), Index(message.request_snapshot));
         }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && (self.is_writing() || self.has_unapplied_change()) {
@@ -345,6 +357,7 @@ impl Core {
         }
         if kind == MessageType::MsgHeartbeat {
             self.add_snapshot_request();
+            self.add_loss_report(is_rejected);
         }
         if is_of_leader(kind) && (self.raw.raft.leader_id, self.raw.raft.term) == (from, term) {
             self.loyal = self.config.election_ticks;
@@ -655,6 +668,12 @@ impl Core {
         self.after_call();
     }
 
+    /// A fetch has failed. raft-rs asks again, or sends a snapshot once the entries are compacted.
+    pub(crate) fn on_fetch_failed(&mut self, low: Index) {
+        self.raw.mut_store().set_fetched(low, Vec::new());
+        self.raw.mut_store().clear_fetched();
+    }
+
     /// A member could not be reached.
     pub fn on_unreachable(&mut self, member: NodeId) {
         self.raw.report_unreachable(member.0);
@@ -722,6 +741,7 @@ impl Core {
         // Add the term at the commit index, so that the follower can check that it holds the same entry.
         for beat in immediate.iter_mut().filter(|message| message.get_msg_type() == MessageType::MsgHeartbeat) {
             beat.commit_term = self.raw.raft.raft_log.term(beat.commit).unwrap_or_default();
+            self.add_last_index(beat);
         }
         let promised = self.unpersisted.iter().rev().find(|write| write.promise).map(|write| write.number);
         let written = self.unpersisted.back().map(|write| write.number);

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_model::consensus::{Role, Status};
 use cairn_model::entry::Step;
-use cairn_model::error::Fault;
 use cairn_model::ids::{Address, Incarnation, Index, NodeId, Term};
 use cairn_model::io::{Clock, Doorbell};
 use cairn_model::limits;
@@ -92,7 +91,7 @@ pub(crate) enum Request {
     },
     ScrubLog {
         bytes: u64,
-        reply: oneshot::Sender<Result<bool, Fault>>,
+        reply: oneshot::Sender<bool>,
     },
     Stop {
         reply: oneshot::Sender<()>,
@@ -514,14 +513,11 @@ impl RaftHandle {
     }
 
     /// Verifies about `bytes` more of the log's file, and returns whether that has ended a pass. A busy log skips the step.
-    ///
-    /// # Errors
-    /// The log is damaged. The member still runs, so that the caller can stop it in order.
     #[doc(hidden)]
-    pub async fn scrub_log(&self, bytes: u64) -> Result<bool, Fault> {
+    pub async fn scrub_log(&self, bytes: u64) -> bool {
         let (reply, answer) = oneshot::channel();
         let _ = self.request(Request::ScrubLog { bytes, reply });
-        answer.await.unwrap_or(Ok(false))
+        answer.await.unwrap_or(false)
     }
 
     /// Estimates cluster time: the latest stamp plus the time since it was applied here. On the leader, whose clock is

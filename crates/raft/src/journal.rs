@@ -8,9 +8,10 @@
 //!
 //! Opening reads and verifies the whole stream. An incomplete frame with no successor is a torn write that was never
 //! acknowledged, and ends the stream. An incomplete frame with a successor, a missing block or an invalid header is
-//! corruption, and the journal does not open. (Corruption of the very last frame looks like a torn write; a single disk
-//! cannot tell them apart.)
+//! corruption, and the journal does not open. Corruption of the very last frame looks like a torn write, so the
+//! [log](crate::log) records in another file how many frames were durable.
 
+pub(crate) mod remains;
 mod scrub;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -514,6 +515,8 @@ pub struct Journal {
     newest: Option<Newest>,
     /// The salt that every frame carries.
     salt: u32,
+    /// The number before that of the first frame.
+    resumed_after: u64,
     /// Where the stream ends.
     end: Position,
     scrub: scrub::Cursor,
@@ -527,8 +530,15 @@ impl Journal {
     /// The file cannot be read or synced, or is damaged.
     pub fn open(file: Backend) -> io::Result<Self> {
         let (blocks, begin) = Blocks::open(file)?;
-        let mut journal =
-            Self { blocks, records: Records::default(), newest: None, salt: 0, end: begin, scrub: Default::default() };
+        let mut journal = Self {
+            blocks,
+            records: Records::default(),
+            newest: None,
+            salt: 0,
+            resumed_after: 0,
+            end: begin,
+            scrub: Default::default(),
+        };
         if let Some(bytes) = journal.read_on(READ)? {
             tracing::warn!(
                 bytes,
@@ -619,6 +629,25 @@ impl Journal {
         }
     }
 
+    /// Makes an empty journal the successor of another, whose salt and last frame these are.
+    pub(crate) fn resume(&mut self, salt: u32, last_frame: u64) {
+        self.salt = salt;
+        self.resumed_after = last_frame;
+    }
+
+    pub(crate) fn salt(&self) -> u32 {
+        self.salt
+    }
+
+    /// The number of the last frame; 0 if there is none.
+    pub(crate) fn last_frame(&self) -> u64 {
+        self.newest.map_or(self.resumed_after, |newest| newest.number)
+    }
+
+    pub(crate) fn all_named(&self) -> &BTreeMap<String, Vec<u8>> {
+        &self.records.named
+    }
+
     /// Whether nothing was ever written to it.
     pub fn is_empty(&self) -> bool {
         self.newest.is_none()
@@ -675,7 +704,7 @@ impl Journal {
         frame.resize(frame.len().next_multiple_of(ALIGN as usize), 0);
         let body = frame.len() - FRAME as usize;
         let before = self.newest.map_or(0, |newest| newest.sum);
-        let number = self.newest.map_or(1, |newest| newest.number + 1);
+        let number = self.last_frame() + 1;
         let too_large = |_| io::Error::other(format!("a batch has {body} bytes, over the 4 GiB that a frame may have"));
         frame[..4].copy_from_slice(&u32::try_from(body).map_err(too_large)?.to_le_bytes());
         frame[8..12].copy_from_slice(&before.to_le_bytes());

@@ -4,6 +4,11 @@
 //! Every batch also writes the latest full hard state, so there is no moment at which an entry is durable and
 //! the term it was accepted in is not. One sync serves all writes that queued up. Any error of a write or a sync ends
 //! the node; it is never retried, because a failed sync may have dropped what it claims still to hold.
+//!
+//! `safeguards` has the files by which a loss is noticed, and `repair` replaces a damaged log.
+
+mod repair;
+mod safeguards;
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -17,6 +22,9 @@ use cairn_model::proto::v1;
 use cairn_model::wire::Wire as _;
 use raft::eraftpb::{Entry, EntryType, HardState};
 
+pub use self::repair::{DAMAGED_LOG, NEW_FILE, repair};
+use self::safeguards::Safeguards;
+pub use self::safeguards::{END_FILE, VOTE_FILE};
 use crate::codec;
 use crate::journal::{Batch, Journal};
 
@@ -35,6 +43,41 @@ const COMPACTED: &str = "compacted";
 const INSTALLED: &str = "installed";
 const INCARNATION: &str = "incarnation";
 const UUID: &str = "uuid";
+/// Index and term of the last entry. Every batch has it, so the last frame alone says where a damaged log ended.
+const LAST: &str = "last";
+const LOSS: &str = "loss";
+
+/// The position up to which a member may have acknowledged entries that its log has lost. It compares as Raft compares
+/// the ends of logs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Loss {
+    pub(crate) term: Term,
+    pub(crate) index: Index,
+}
+
+impl Loss {
+    /// Whether a log that ends with this entry is at least as up to date.
+    pub(crate) fn is_covered_by(self, (index, term): (Index, Term)) -> bool {
+        Self { term, index } >= self
+    }
+
+    fn words(self) -> [u64; 2] {
+        [self.term.0, self.index.0]
+    }
+
+    fn of_words([term, index]: [u64; 2]) -> Self {
+        Self { term: Term(term), index: Index(index) }
+    }
+}
+
+/// What the log must know of the cluster to survive damage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Protection {
+    /// No member can go back to a release that would leave the copy of the vote behind.
+    pub(crate) keeps_copy: bool,
+    pub(crate) has_peers: bool,
+    pub(crate) loss: Option<Loss>,
+}
 
 /// The permanent identity of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,20 +135,71 @@ pub struct Recovered {
 pub struct Log {
     journal: Journal,
     place: String,
-    last: Index,
+    last: (Index, Term),
+    /// `None` if the log was never repaired, and the default once a loss has ended.
+    loss: Option<Loss>,
+    safeguards: Safeguards,
+    /// Damage was found, and the file has not been replaced yet.
+    is_damaged: bool,
 }
 
 impl Log {
     /// Opens the log of the data directory, making an empty one if there is none.
     ///
     /// # Errors
-    /// The journal cannot be opened.
+    /// The journal cannot be opened. A [corruption](Fault::is_corruption) may be one that [`repair()`] mends.
     pub fn open(disk: &dyn Disk) -> Result<Self, Fault> {
         let place = format!("{LOG_FILE} in {}", disk.describe());
         let journal = open_journal(disk)?;
         disk.sync_dir().context(|| format!("open {place}"))?;
-        let last = last_index(&journal)?;
-        Ok(Self { journal, place, last })
+        let written = safeguards::read_end(disk, journal.salt()).context(|| format!("open {place}"))?;
+        let copy = safeguards::open_copy(disk).context(|| format!("open {place}"))?;
+        let written = written.max(copy.and_then(|copy| safeguards::end_in_copy(&copy, journal.salt())));
+        if let Some(written) = written.filter(|written| *written > journal.last_frame() && !journal.is_empty()) {
+            return Err(Fault::corruption(format!(
+                "{place} has lost its end: {written} batches were written, and {} are left. {REMEDY}. To go on without \
+                 the lost writes on a single server, delete the files {END_FILE} and {VOTE_FILE}",
+                journal.last_frame()
+            )));
+        }
+        let (_, last) = promised(&journal)?;
+        let loss = journal.named(LOSS).map(|record| words(LOSS, record)).transpose()?.map(Loss::of_words);
+        Ok(Self { journal, place, last, loss, safeguards: Safeguards::default(), is_damaged: false })
+    }
+
+    /// Whether this member may have acknowledged entries that it has lost, and not got back.
+    #[doc(hidden)]
+    pub fn has_loss(&self) -> bool {
+        self.loss().is_some()
+    }
+
+    pub(crate) fn loss(&self) -> Option<Loss> {
+        self.loss.filter(|loss| *loss != Loss::default())
+    }
+
+    /// Opens the safeguards, and makes `protection` durable. Returns whether there is a copy of the vote.
+    pub(crate) fn protect(&mut self, disk: &dyn Disk, protection: Protection) -> Result<bool, Fault> {
+        let Protection { keeps_copy, has_peers, loss } = protection;
+        let what = || format!("write {VOTE_FILE} and {END_FILE} in {}", disk.describe());
+        self.safeguards.open(disk, &self.journal, keeps_copy).context(what)?;
+        self.safeguards.set_has_peers(has_peers).context(what)?;
+        if loss != self.loss() {
+            self.loss = Some(loss.unwrap_or_default());
+            self.commit(Batch::default(), self.last).context(|| format!("write to {}", self.place))?;
+        }
+        Ok(self.safeguards.copy.is_some())
+    }
+
+    /// Commits a batch after which the log ends with the entry `last`.
+    fn commit(&mut self, mut batch: Batch, last: (Index, Term)) -> std::io::Result<()> {
+        batch.name(LAST, bytes_of([last.0.0, last.1.0]));
+        // Further damage must not take the record of a loss along.
+        if let Some(loss) = self.loss {
+            batch.name(LOSS, bytes_of(loss.words()));
+        }
+        self.journal.commit(&batch)?;
+        self.last = last;
+        self.safeguards.follow(&self.journal)
     }
 
     /// This member's identity; `None` before it has founded or joined a cluster.
@@ -187,9 +281,7 @@ impl Log {
         if let Some(last) = genesis.last() {
             batch.name(HARD_STATE, bytes_of([last.term, 0, last.index]));
         }
-        self.journal.commit(&batch).context(|| format!("write the identity to {}", self.place))?;
-        self.last = end;
-        Ok(())
+        self.commit(batch, end).context(|| format!("write the identity to {}", self.place))
     }
 
     /// Persists this member's identity, for a cluster that starts from an existing state at this index and term.
@@ -204,9 +296,7 @@ impl Log {
         batch.name(IDENTITY, joined.encode_to_vec());
         begin_after(&mut batch, (index, term));
         batch.name(HARD_STATE, bytes_of([term.0, 0, index.0]));
-        self.journal.commit(&batch).context(|| format!("write the identity to {}", self.place))?;
-        self.last = index;
-        Ok(())
+        self.commit(batch, (index, term)).context(|| format!("write the identity to {}", self.place))
     }
 
     /// Persists the servers' current addresses. A worker-only node has no other record of them.
@@ -266,7 +356,7 @@ impl Log {
         each(&self.journal, compacted.0.next().0..u64::MAX, what, &mut |index, record| {
             check(index, record).map(|()| ControlFlow::Continue(()))
         })?;
-        self.journal.commit(&batch).context(what)?;
+        self.commit(batch, self.last).context(|| format!("write to {}", self.place))?;
         Ok(Recovered { incarnation: Incarnation(incarnation), hard_state, compacted, entries })
     }
 
@@ -300,7 +390,7 @@ impl Log {
         for change in changes {
             match change {
                 Change::Compact(index, term) => {
-                    assert!(*index <= end, "{index} is beyond {end}");
+                    assert!(*index <= end.0, "{index} is beyond {}", end.0);
                     batch.remove(0..index.next().0);
                     batch.name(COMPACTED, bytes_of([index.0, term.0]));
                 }
@@ -308,30 +398,49 @@ impl Log {
                     if let Some((index, term)) = snapshot {
                         batch.remove(0..u64::MAX);
                         begin_after(&mut batch, (*index, *term));
-                        end = *index;
+                        end = (*index, *term);
                     }
                     end = append(&mut batch, entries, end);
                     batch.name(HARD_STATE, bytes_of([hard_state.term, hard_state.vote, hard_state.commit]));
                 }
             }
         }
-        self.journal.commit(&batch).context(|| format!("write to {}", self.place))?;
-        self.last = end;
-        Ok(())
+        self.commit(batch, end).context(|| format!("write to {}", self.place))
     }
 
-    /// Verifies about `bytes` more of the file, and returns whether that has ended a pass. The inner error is damage.
-    pub(crate) fn scrub(&mut self, disk: &dyn Disk, bytes: u64) -> Result<Result<bool, Fault>, Fault> {
+    /// Verifies about `bytes` more of the file, and returns whether that has ended a pass. Damage ends it too.
+    pub(crate) fn scrub(&mut self, disk: &dyn Disk, bytes: u64) -> Result<bool, Fault> {
         match self.journal.scrub(&|offset, out| disk.read_uncached(LOG_FILE, offset, out), bytes) {
             Err(error) if error.kind() == ErrorKind::InvalidData => {
-                // The next start would take damage in the last frame for a torn write, and go on without that frame.
-                let mut batch = Batch::default();
-                batch.name(INCARNATION, self.journal.named(INCARNATION).unwrap_or_default());
-                self.journal.commit(&batch).context(|| format!("write to {}", self.place))?;
-                Ok(Err(Fault::new(format!("{}: {error}. {REMEDY}", self.place))))
+                sometimes!("a scrub found a damaged log");
+                self.note_damage(&error);
+                Ok(true)
             }
-            scrubbed => scrubbed.map(Ok).context(|| format!("scrub {}", self.place)),
+            scrubbed => scrubbed.context(|| format!("scrub {}", self.place)),
         }
+    }
+
+    pub(crate) fn note_damage(&mut self, why: &dyn std::fmt::Display) {
+        if !std::mem::replace(&mut self.is_damaged, true) {
+            tracing::error!("{} is damaged: {why}; check the disk", self.place);
+        }
+    }
+
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.is_damaged
+    }
+
+    /// Copies the entries of a damaged log into a new file. If one of them is damaged, the log stays as it is, and must be
+    /// compacted first.
+    pub(crate) fn try_rewrite(&mut self, disk: &dyn Disk) -> Result<(), Fault> {
+        let Ok(entries) = self.read(Index(0), Index(u64::MAX), u64::MAX) else { return Ok(()) };
+        let records = entries.into_iter().map(|entry| (entry.index, codec::record(&entry))).collect();
+        let position = (self.journal.salt(), self.journal.last_frame());
+        let replaced = repair::replace(disk, position, self.journal.all_named(), records);
+        self.journal = replaced.context(|| format!("replace {}", self.place))?;
+        self.is_damaged = false;
+        tracing::warn!("{} is repaired, and has lost nothing", self.place);
+        self.safeguards.follow(&self.journal).context(|| format!("write to {}", self.place))
     }
 
     /// Entries `low..high`, at most `bytes_max` of them but at least one.
@@ -403,15 +512,16 @@ pub fn open_journal(disk: &dyn Disk) -> Result<Journal, Fault> {
         );
         return Err(Fault::new(text));
     }
+    repair::finish_replacement(disk).context(what)?;
     let journal = match Journal::open(disk.open(LOG_FILE).context(what)?) {
         Err(error) if error.kind() == ErrorKind::InvalidData => {
-            return Err(Fault::because(what(), format!("{error}. {REMEDY}")));
+            return Err(Fault::corruption(format!("{}: {error}. {REMEDY}", what())));
         }
         opened => opened.context(what)?,
     };
     // The log is written before any state file, so a state next to an empty log means that acknowledged data was lost.
     if journal.is_empty() && names.iter().any(|name| name.ends_with(".redb") && !name.starts_with(RETIRED)) {
-        return Err(Fault::new(format!("{}: corrupt: it is empty, and the state is not", what())));
+        return Err(Fault::corruption(format!("{}: corrupt: it is empty, and the state is not. {REMEDY}", what())));
     }
     Ok(journal)
 }
@@ -423,15 +533,16 @@ fn last_index(journal: &Journal) -> Result<Index, Fault> {
     }
 }
 
-/// Appends to a log that ends at `last`, and returns the new last index.
-fn append(batch: &mut Batch, entries: &[Entry], last: Index) -> Index {
-    let (Some(first), Some(end)) = (entries.first(), entries.last()) else { return last };
+/// Appends to a log that ends with the entry `before`, and returns its new last entry.
+fn append(batch: &mut Batch, entries: &[Entry], before: (Index, Term)) -> (Index, Term) {
+    let (Some(first), Some(end)) = (entries.first(), entries.last()) else { return before };
+    let (last, _) = before;
     assert!(first.index <= last.0 + 1, "entry {} would leave a gap after {last}", first.index);
     batch.remove(end.index + 1..last.0 + 1);
     for entry in entries {
         batch.put(entry.index, codec::record(entry));
     }
-    Index(end.index)
+    (Index(end.index), Term(end.term))
 }
 
 /// A callback for each record of a scan.

@@ -7,6 +7,8 @@
 //! A proposal ends in one of three ways. **Done**: its entry was applied, here is the reply. **Not done**: it was
 //! refused, or another entry was committed at its index. **Unknown**: the caller's deadline passed first.
 
+mod snapshots;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,10 +27,11 @@ use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::apply_lag::ApplyLag;
+use crate::codec;
 use crate::core::{Announced, Compaction, Core, CoreConfig, Effects, Flow, Refused};
 use crate::handle::{Held, Proposal, ProposeError, RaftHandle, Reply, Request, Shared};
 use crate::leader_clock::LeaderClock;
-use crate::log::{Identity, Log};
+use crate::log::{Identity, Log, Protection};
 use crate::owner::{ApplyJob, ApplyOwner, Done, LogJob, LogOwner, Now};
 use crate::reads::{Reads, lease_span};
 use crate::snapshot::{Served, SnapshotJob, SnapshotOwner, Snapshots};
@@ -36,7 +39,6 @@ use crate::stalls::{Progress, Stall, Stalls};
 use crate::succession::Succession;
 use crate::tail::Retention;
 use crate::transport::{News, Transport};
-use crate::{codec, snapshot};
 
 /// The name of the manager's task.
 pub const TASK: &str = "raft manager";
@@ -140,6 +142,11 @@ pub fn start<M: StateMachine, S: Snapshots>(
         Ok(core) => core,
         Err(fault) => return Err(leave_open((log, machine), fault)),
     };
+    core.set_loss(log.loss());
+    let protection = Protection { keeps_copy: machine.allows_log_recovery(), ..core.protection() };
+    if log.protect(&*io.disk, protection)? {
+        core.enable_recovery();
+    }
     core.note_waited((io.clock.now().since(started).as_millis() / limits::TICK.as_millis()) as usize);
 
     let (done_sender, done) = mpsc::channel(limits::LOG_JOBS_MAX + limits::APPLY_JOBS_MAX + limits::SNAPSHOT_JOBS_MAX);
@@ -174,6 +181,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
         next_tick: io.clock.now() + limits::TICK,
         log: own(&*io.spawn, LOG_THREAD, log_owner, limits::LOG_JOBS_MAX),
         apply: own(&*io.spawn, APPLY_THREAD, apply_owner, limits::APPLY_JOBS_MAX),
+        protection: core.protection(),
         applying: 0,
         writing: 0,
         backlog: VecDeque::new(),
@@ -239,6 +247,8 @@ struct Manager {
     metrics: Arc<Metrics>,
     log: mpsc::Sender<LogJob>,
     apply: mpsc::Sender<ApplyJob>,
+    /// What the log was told last.
+    protection: Protection,
     /// Outstanding jobs on the log and apply threads.
     writing: usize,
     applying: usize,
@@ -411,7 +421,16 @@ impl Manager {
                 self.writing -= 1;
                 self.core.on_fetched(fetch, entries);
             }
-            Done::Compacted | Done::Scrubbed => self.writing -= 1,
+            Done::Compacted => self.writing -= 1,
+            Done::Maintained { needs_compaction, failed_fetch } => {
+                self.writing -= 1;
+                if let Some(low) = failed_fetch {
+                    self.core.on_fetch_failed(low);
+                }
+                if needs_compaction {
+                    self.core.on_log_damaged();
+                }
+            }
             Done::Dropped => self.applying -= 1,
             Done::Checkpointed(durable) => {
                 self.applying -= 1;
@@ -503,6 +522,9 @@ impl Manager {
         self.cluster_time = now.time;
         self.core.on_durable(now.durable);
         self.core.set_replay_floor(now.replay_floor);
+        if now.allows_log_recovery {
+            self.core.enable_recovery();
+        }
         if let Some(peers) = now.peers {
             self.transport.set_peers(&peers);
             if !peers.is_empty() && !peers.contains_key(&self.life.0) && self.core.has_left() {
@@ -511,47 +533,12 @@ impl Manager {
         }
     }
 
-    /// Starts fetching a snapshot's body. This supersedes and cancels any fetch in progress.
-    fn stage(&mut self, announced: Announced) {
-        let (from, index) = (announced.from, announced.position.0);
-        if let Some((_, other, _)) = self.fetching.take_if(|(_, other, _)| *other != index) {
-            // If the queue is full, the file stays until the next start.
-            let _ = self.snapshots.try_send(SnapshotJob::Discard(other));
-        }
-        let Some(address) = self.transport.address_of(from).cloned() else {
-            self.core.on_staged(&announced, false);
-            return;
-        };
-        self.fetches += 1;
-        let (number, staged, what) = (self.fetches, self.staged.clone(), announced.clone());
-        let hello = self.transport.hello(from);
-        let traffic = self.metrics.peers.of(from);
-        let fetch = snapshot::fetch(self.io.clone(), hello, traffic, address, announced, self.snapshots.clone());
-        let task = async move {
-            let whole = fetch.await;
-            let _ = staged.send((number, what, whole)).await;
-        };
-        self.fetching = Some((number, index, self.io.spawn.spawn("snapshot fetch", Box::pin(task))));
-    }
-
-    fn on_staged(&mut self, (number, announced, whole): Staged) {
-        let index = announced.position.0;
-        let current = self.fetching.as_ref().map(|(number, index, _)| (*number, *index));
-        let wanted = current == Some((number, index));
-        if wanted {
-            self.fetching = None;
-        }
-        let taken = wanted && self.core.on_staged(&announced, whole);
-        let under_way = !wanted && current.is_some_and(|(_, other)| other == index);
-        if !taken && !under_way {
-            // If the queue is full, the file stays until the next start.
-            let _ = self.snapshots.try_send(SnapshotJob::Discard(index));
-        }
-    }
-
-    /// Compacts the log, and drops a snapshot that is idle or whose transfers keep restarting.
+    /// Maintains the log and the snapshot.
     fn keep_house(&mut self) {
-        let now = self.io.clock.now();
+        if self.has_log_room() && self.protection != self.core.protection() {
+            self.protection = self.core.protection();
+            self.send_log(LogJob::Protect(self.protection));
+        }
         if self.has_log_room() {
             match self.core.compact() {
                 Compaction::Nothing => {}
@@ -563,16 +550,7 @@ impl Manager {
                 Compaction::Upto(index, term) => self.send_log(LogJob::Compact(index, term)),
             }
         }
-        let served = self.shared.served();
-        let is_idle = self.taken.is_some_and(|taken| now.since(served.since(taken)) > limits::SNAPSHOT_KEPT);
-        let is_vain = self.taken.is_some() && served.is_vain(now);
-        drop(served);
-        if (is_idle || is_vain) && self.snapshots.try_send(SnapshotJob::Forget).is_ok() {
-            sometimes!(is_idle, "a snapshot that nobody asked for was forgotten");
-            sometimes!(is_vain, "a snapshot was forgotten with which a member has begun too often");
-            self.taken = None;
-            self.core.forget_snapshot();
-        }
+        self.forget_unused_snapshot();
         self.maybe_take();
     }
 
@@ -903,17 +881,6 @@ impl Manager {
         }
         self.take |= effects.take;
         self.maybe_take();
-    }
-
-    /// Starts a requested snapshot once no follower is fetching the previous one, which it would delete.
-    fn maybe_take(&mut self) {
-        let now = self.io.clock.now();
-        // The previous snapshot is useful only while the log after it is retained.
-        let in_use = self.core.snapshot_ready().is_some() && self.shared.served().is_under_way(now);
-        sometimes!(self.take && in_use, "a snapshot waited until the one before was fetched");
-        if self.take && !in_use && now >= self.take_after && self.snapshots.try_send(SnapshotJob::Take).is_ok() {
-            (self.take, self.taken) = (false, None);
-        }
     }
 
     /// Whether the log's queue takes all that one round of effects can add.

@@ -16,7 +16,7 @@ use cairn_model::time::ClusterTime;
 use raft::eraftpb::Entry as RaftEntry;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::log::{Change, Log, Write};
+use crate::log::{Change, Log, Protection, Write};
 use crate::tail::Fetch;
 
 /// What an owner reports.
@@ -36,7 +36,13 @@ pub(crate) enum Done {
     },
     Fetched(Fetch, Vec<RaftEntry>),
     Compacted,
-    Scrubbed,
+    /// A job of the log has ended without a result.
+    Maintained {
+        /// An entry is damaged.
+        needs_compaction: bool,
+        /// The first index of the entries that the job could not read.
+        failed_fetch: Option<Index>,
+    },
     /// The state is corrupt, and has dropped a job's entries.
     Dropped,
     Checkpointed(Index),
@@ -52,7 +58,7 @@ pub(crate) enum Done {
 impl Done {
     /// Whether this shows progress of the log thread.
     pub(crate) fn is_of_log(&self) -> bool {
-        matches!(self, Self::Persisted(_) | Self::Fetched(..) | Self::Compacted | Self::Scrubbed)
+        matches!(self, Self::Persisted(_) | Self::Fetched(..) | Self::Compacted | Self::Maintained { .. })
     }
 
     /// Whether this shows progress of the apply thread.
@@ -66,6 +72,7 @@ pub(crate) struct Now {
     pub(crate) time: ClusterTime,
     pub(crate) durable: Index,
     pub(crate) replay_floor: Index,
+    pub(crate) allows_log_recovery: bool,
     /// The members' addresses, if they may have changed.
     pub(crate) peers: Option<BTreeMap<NodeId, Address>>,
 }
@@ -74,7 +81,8 @@ pub(crate) enum LogJob {
     Write(Write),
     Compact(Index, Term),
     Fetch(Fetch),
-    Scrub { bytes: u64, reply: oneshot::Sender<Result<bool, Fault>> },
+    Scrub { bytes: u64, reply: oneshot::Sender<bool> },
+    Protect(Protection),
 }
 
 /// Owns the log: one sync for all writes that queued up.
@@ -103,18 +111,27 @@ impl LogOwner {
     fn run_all(&mut self, log: &mut Log, jobs: &mut Vec<LogJob>) -> Result<(), Fault> {
         let (mut changes, mut fetches) = (Vec::new(), Vec::new());
         let mut scrubs = Vec::new();
+        let mut protections = Vec::new();
         for job in jobs.drain(..) {
             match job {
                 LogJob::Write(write) => changes.push(Change::Write(write)),
                 LogJob::Compact(index, term) => changes.push(Change::Compact(index, term)),
                 LogJob::Fetch(fetch) => fetches.push(fetch),
                 LogJob::Scrub { bytes, reply } => scrubs.push((bytes, reply)),
+                LogJob::Protect(protection) => protections.push(protection),
             }
         }
         if !changes.is_empty() {
             let began = self.clock.now();
             log.write(&changes)?;
             self.metrics.log_writes.observe(self.clock.now().since(began));
+        }
+        let has_dropped_entries = changes.iter().any(|change| match change {
+            Change::Write(write) => write.snapshot.is_some(),
+            Change::Compact(..) => true,
+        });
+        if has_dropped_entries && log.is_damaged() {
+            log.try_rewrite(&*self.disk)?;
         }
         for change in changes {
             report(
@@ -129,13 +146,30 @@ impl LogOwner {
             );
         }
         for fetch in fetches {
-            let entries = log.read(fetch.low, fetch.high, fetch.bytes_max)?;
-            report(&self.done, Done::Fetched(fetch, entries));
+            match log.read(fetch.low, fetch.high, fetch.bytes_max) {
+                Ok(entries) => report(&self.done, Done::Fetched(fetch, entries)),
+                Err(fault) => {
+                    log.note_damage(&fault);
+                    self.end_maintenance(log, Some(fetch.low))?;
+                }
+            }
         }
         for (bytes, reply) in scrubs {
             let _ = reply.send(log.scrub(&*self.disk, bytes)?);
-            report(&self.done, Done::Scrubbed);
+            self.end_maintenance(log, None)?;
         }
+        for protection in protections {
+            log.protect(&*self.disk, protection)?;
+            report(&self.done, Done::Maintained { needs_compaction: false, failed_fetch: None });
+        }
+        Ok(())
+    }
+
+    fn end_maintenance(&self, log: &mut Log, failed_fetch: Option<Index>) -> Result<(), Fault> {
+        if log.is_damaged() {
+            log.try_rewrite(&*self.disk)?;
+        }
+        report(&self.done, Done::Maintained { needs_compaction: log.is_damaged(), failed_fetch });
         Ok(())
     }
 }
@@ -241,6 +275,7 @@ impl<M: StateMachine> ApplyOwner<M> {
             time: machine.cluster_time(),
             durable: machine.durable(),
             replay_floor: machine.replay_floor(),
+            allows_log_recovery: machine.allows_log_recovery(),
             peers,
         })
     }

@@ -174,6 +174,9 @@ pub struct Server {
     pub lacking_blobs: Mutex<BTreeSet<String>>,
     /// Whether the data directory has a damaged state file that was set aside.
     pub has_set_aside: AtomicBool,
+    /// Whether it has a damaged log that was set aside.
+    #[doc(hidden)]
+    pub has_damaged_log: AtomicBool,
     /// Set if this member writes backups on a schedule.
     pub backups: Mutex<Option<cairn_model::proto::v1::BackupSchedule>>,
     /// Starts a repair of blobs before its time.
@@ -233,6 +236,7 @@ impl Server {
             short_of_space: Mutex::default(),
             lacking_blobs: Mutex::default(),
             has_set_aside: AtomicBool::default(),
+            has_damaged_log: AtomicBool::default(),
             backups: Mutex::default(),
             blobs_wanted: tokio::sync::Notify::new(),
             unmeasured: space::Unmeasured::default(),

@@ -28,6 +28,22 @@ impl SimDisk {
         self.rot_pages(now, which, permille, rng);
     }
 
+    /// Cuts the log down to `permille` of the bytes up to its last one that is not zero, as a file system does that loses
+    /// the end of a file.
+    pub fn truncate_log(&self, permille: u64) {
+        let state = &mut *self.state.lock().unwrap();
+        let Some(number) = state.directory.live().get(LOG_FILE).copied() else { return };
+        let file = state.file(number);
+        let mut bytes = vec![0; file.durable.len() as usize];
+        file.durable.read(0, &mut bytes).expect("the range is the whole file");
+        let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64;
+        file.durable.set_len(used * permille / 1000);
+        file.unreadable.clear();
+        file.lose();
+        state.counts.rotten += 1;
+        state.rotten_log = true;
+    }
+
     /// Sets the cache size of the databases that are opened from now on. With the default, no simulated state is large
     /// enough for a read to reach the disk.
     pub fn set_cache_bytes(&self, bytes: usize) {

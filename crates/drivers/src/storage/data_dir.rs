@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::OnceLock;
 
-use cairn_model::consensus::LOG_FILE;
+use cairn_model::consensus::{LOG_END_FILE, LOG_FILE};
 use cairn_model::error::{Context, Fault};
-use cairn_model::io::{Backend, Disk};
+use cairn_model::io::{Backend, Disk, unreadable};
 use redb::backends::FileBackend;
 
 use super::platform;
@@ -81,9 +81,9 @@ impl DataDir {
         let mut is_empty = true;
         for entry in fs::read_dir(from)? {
             let name = entry?.file_name().into_string().unwrap_or_default();
-            if [LOG_FILE, NOTE].contains(&&*name) || name.starts_with("state-") {
+            if [LOG_FILE, LOG_END_FILE, NOTE].contains(&&*name) || name.starts_with("state-") {
                 let (source, copy) = (from.join(&name), self.path(&name));
-                io::copy(&mut File::open(&source).map_err(at(&source))?, &mut writable().open(&copy)?)
+                copy_readable(&File::open(&source).map_err(at(&source))?, &writable().open(&copy)?)
                     .map_err(at(&copy))?;
                 is_empty = false;
             }
@@ -98,6 +98,24 @@ impl DataDir {
         assert!(!name.contains('/') && !name.starts_with('.'), "{name:?} is not a plain file name");
         self.dir.join(name)
     }
+}
+
+/// Copies a file. A page that cannot be read becomes zeros, which the checks of the copy find as damage.
+fn copy_readable(mut source: &File, mut copy: &File) -> io::Result<()> {
+    const PAGE_BYTES: u64 = 4096;
+    if io::copy(&mut source, &mut copy).is_ok() {
+        return Ok(());
+    }
+    let len = source.metadata()?.len();
+    for offset in (0..len).step_by(PAGE_BYTES as usize) {
+        let mut page = vec![0; PAGE_BYTES.min(len - offset) as usize];
+        match source.read_exact_at(&mut page, offset).map_err(|error| unreadable(error, offset)) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => page.fill(0),
+            read => read?,
+        }
+        copy.write_all_at(&page, offset)?;
+    }
+    Ok(())
 }
 
 /// Whether any process, including this one, has locked the directory.

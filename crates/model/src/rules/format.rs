@@ -110,6 +110,8 @@ pub const CLEAN_REFUSALS: u32 = 10;
 pub const DISCARDED_PREPARATIONS: u32 = 10;
 /// A server's worker may go through another server. An earlier leader would suspect that worker again and again.
 pub const RELAYED_WORKERS: u32 = 10;
+/// Members keep a second copy of their vote, and a leader sends a member the entries that its log has lost.
+pub const LOG_RECOVERY: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

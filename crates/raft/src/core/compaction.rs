@@ -22,6 +22,8 @@ const CATCH_UP_TICKS: u64 = (SNAPSHOT_KEPT.as_millis() / TICK.as_millis()) as u6
 pub(super) struct Kept {
     /// See [`StateMachine::replay_floor`](cairn_model::consensus::StateMachine::replay_floor).
     replay_floor: Index,
+    /// The log's last index when a damaged entry was found. The state takes the place of the entries up to it.
+    damaged: Index,
     /// The members that were sent a snapshot, until the usual retention covers them again.
     catching_up: BTreeMap<NodeId, CatchUp>,
 }
@@ -39,12 +41,21 @@ impl Core {
         self.kept.replay_floor = floor;
     }
 
+    /// Reports that an entry of the durable log cannot be read.
+    pub(crate) fn on_log_damaged(&mut self) {
+        // A higher index would put the compaction off again and again.
+        if self.kept.damaged <= self.raw.store().compacted() {
+            self.kept.damaged = Index(self.raw.raft.raft_log.last_index());
+        }
+    }
+
     /// Compacts the in-memory log as far as retention allows, and returns what the durable log should do.
     pub fn compact(&mut self) -> Compaction {
         self.follow_catch_ups();
         let store = self.raw.store();
+        let floor = self.kept.replay_floor.max(self.kept.damaged.min(self.applied));
         // A snapshot that is being taken may be older than the floor, and must be dropped with the log.
-        let floor = Some(self.kept.replay_floor).filter(|floor| *floor > store.compacted() && self.taking.is_none());
+        let floor = Some(floor).filter(|floor| *floor > store.compacted() && self.taking.is_none());
         let Some(excess) = store.excess(self.applied, 1).max(floor) else { return Compaction::Nothing };
         if excess > self.durable {
             sometimes!("forgetting the log waited for a checkpoint");

@@ -56,7 +56,12 @@ impl Core {
 
         let earlier_voters = self.conf_state.voters.iter().filter(|id| **id != leader && **id < self.config.id.0);
         let is_turn = silent_ticks >= SILENT_TICKS + STAGGER_TICKS * earlier_voters.count() as u64;
-        if is_turn && self.raw.raft.promotable() && !self.has_unapplied_change() && !self.is_corrupt() {
+        if is_turn
+            && self.raw.raft.promotable()
+            && !self.has_unapplied_change()
+            && !self.is_corrupt()
+            && !self.has_loss()
+        {
             sometimes!("a follower campaigned early, because its leader refused a connection");
             self.early.refused_by = None;
             let _ = self.raw.campaign();

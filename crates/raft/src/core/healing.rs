@@ -76,7 +76,7 @@ impl Core {
     }
 
     /// Forgets a silent leader, so that raft-rs answers the vote requests of others.
-    fn tick_without_campaign(&mut self) {
+    pub(super) fn tick_without_campaign(&mut self) {
         let raft = &mut self.raw.raft;
         if raft.election_elapsed < self.config.election_ticks {
             raft.election_elapsed += 1;

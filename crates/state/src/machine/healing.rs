@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use cairn_model::consensus::Corruption;
 use cairn_model::error::{Context as _, Fault};
-use cairn_model::ids::Index;
+use cairn_model::ids::{Index, Term};
 use cairn_model::io::Disk;
 use cairn_model::proto::v1;
 use cairn_model::rules::format;
@@ -18,7 +18,7 @@ use super::rescue::head_of;
 use super::{State, StateReader};
 use crate::rows::kv::KeyIndex;
 use crate::schema;
-use crate::storage::database::{StateFile, check_written, file_name, set_aside, with_remedy};
+use crate::storage::database::{StateFile, check_written, file_name, set_aside, verified_head, with_remedy};
 use crate::storage::remains::{Found, Remains};
 use crate::storage::{Layers, Rows, make_tables};
 
@@ -52,6 +52,26 @@ impl State {
                 Err(with_remedy(fault))
             }
         }
+    }
+
+    /// Index and term of the entry at which [`Self::open_or_heal`] will find the state. It does not write to the file.
+    ///
+    /// # Errors
+    /// The file is missing, or damage has hit its head.
+    pub fn find_checkpoint(disk: &dyn Disk, installed: Index) -> Result<(Index, Term), Fault> {
+        let name = file_name(installed);
+        let what = || format!("read the checkpoint from {name}");
+        check_written(disk, installed)?;
+        let head = match verified_head(disk, &name) {
+            Err(fault) if fault.is_corruption() => {
+                let file = disk.open(&name).context(what)?;
+                let heads = Remains::all(&file).context(what)?.iter().map(head_of).collect::<Result<Vec<_>, _>>();
+                let intact = heads.context(what)?.into_iter().flatten().find(|(_, is_suspect)| !is_suspect);
+                intact.ok_or(fault)?.0
+            }
+            head => head?,
+        };
+        Ok((Index(head.applied_index), Term(head.applied_term)))
     }
 
     /// A state in memory with the head of a damaged file, and with those of its members that are intact.

@@ -638,6 +638,10 @@ impl StateMachine for State {
         self.last_upgrade()
     }
 
+    fn allows_log_recovery(&self) -> bool {
+        self.head.format >= cairn_model::rules::format::LOG_RECOVERY
+    }
+
     fn corruption_probe(&self) -> CorruptionProbe {
         let reader = self.reader();
         Box::new(move || reader.corruption())

@@ -213,16 +213,23 @@ fn open_failure(label: &str, error: DatabaseError) -> Fault {
     }
 }
 
-/// Verifies the commit that redb will open. Damage is an error of the kind `InvalidData`.
-fn verify(file: &VerifiedFile, floor: Index) -> io::Result<()> {
+/// The head of the commit that redb will open. It does not write to the file.
+pub(crate) fn verified_head(disk: &dyn Disk, name: &str) -> Result<v1::Head, Fault> {
+    let label = label(disk, name);
+    let file = VerifiedFile { file: disk.open(name).context(|| format!("open {label}"))?, integrity: Arc::default() };
+    verify(&file, Index(0)).map_err(|error| open_failure(&label, error.into()))
+}
+
+/// Verifies the commit that redb will open, and returns its head. Damage is an error of the kind `InvalidData`.
+fn verify(file: &VerifiedFile, floor: Index) -> io::Result<v1::Head> {
     let header = Header::read(file)?;
     let pages = Pages::of(file)?;
     let mut first_error = None;
     for commit in header.candidates().into_iter().filter(|_| header.has_known_layout()) {
-        match commit.verify(&pages).and_then(|()| applied_index(&commit, &pages)) {
-            Ok(applied) if applied >= floor => return Ok(()),
-            Ok(applied) => {
-                let why = format!("it ends at entry {applied}, and the log begins at {}", floor.next());
+        match commit.verify(&pages).and_then(|()| head_of(&commit, &pages)) {
+            Ok(head) if head.applied_index >= floor.0 => return Ok(head),
+            Ok(head) => {
+                let why = format!("it ends at entry {}, and the log begins at {}", head.applied_index, floor.next());
                 return Err(first_error.unwrap_or_else(|| invalid(why)));
             }
             Err(error) if error.kind() == InvalidData => _ = first_error.get_or_insert(error),
@@ -232,9 +239,9 @@ fn verify(file: &VerifiedFile, floor: Index) -> io::Result<()> {
     Err(first_error.unwrap_or_else(|| invalid("its header is invalid")))
 }
 
-fn applied_index(commit: &Commit, pages: &Pages<'_>) -> io::Result<Index> {
+fn head_of(commit: &Commit, pages: &Pages<'_>) -> io::Result<v1::Head> {
     let row = pages.values(commit.tables, HEAD.name())?.pop().unwrap_or_default();
-    Ok(Index(v1::Head::decode(&*row)?.applied_index))
+    Ok(v1::Head::decode(&*row)?)
 }
 
 pub(crate) fn read_head(table: &impl ReadableTable<(), &'static [u8]>) -> Result<v1::Head, Fault> {
