@@ -125,6 +125,8 @@ impl Sessions {
     fn on_command(&mut self, command: &v1::Command, reply: &v1::Reply, violations: &Violations) {
         use rejection::Kind as Refused;
         if let Some(reply::Kind::OpenSession(opened)) = &reply.kind {
+            // Members draw the ids at random, but generated commands use the id of an ended session again.
+            self.answers.extract_if((opened.session, 0)..=(opened.session, u64::MAX), |_, _| true).for_each(drop);
             self.used.insert(opened.session, self.now);
             self.owners.insert(opened.session, command.user.clone());
             self.newest = Some(opened.session);
