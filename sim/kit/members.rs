@@ -167,8 +167,9 @@ mod tests {
         }
     }
 
-    /// Writes steadily for ten seconds. Returns why members have stopped, and the kinds of the problems meanwhile.
-    fn diverge(numbers: [u64; 3]) -> (Vec<String>, Vec<String>) {
+    /// Writes steadily for ten seconds. Returns why members have stopped, the kinds of the problems meanwhile, and the
+    /// errors of a put and of an executor's command after that time.
+    fn diverge(numbers: [u64; 3]) -> (Vec<String>, Vec<String>, Vec<String>) {
         let test = move |world| async move {
             let sim = Simulation::new(world, Arc::new(|node| node));
             numbers
@@ -184,13 +185,15 @@ mod tests {
             });
             sim.sleep(Duration::from_secs(10)).await;
             let overview = sim.run(|client| async move {
-                client.put("key", "value", None).await.unwrap();
-                client.overview(false).await.unwrap()
+                let put = client.put("key", "value", None).await.err().map(|error| error.to_string());
+                let command = client.executor::<Local>().propose(()).await.err().map(|error| error.to_string());
+                (client.overview(false).await.unwrap(), Vec::from_iter(put.into_iter().chain(command)))
             });
-            let mut problems: Vec<_> = overview.await.problems.into_iter().map(|it| it.kind).collect();
+            let (overview, errors) = overview.await;
+            let mut problems: Vec<_> = overview.problems.into_iter().map(|it| it.kind).collect();
             // The wall clocks of simulated hosts are up to two minutes apart.
             problems.retain(|kind| kind != "clock_skew");
-            (sim.0.world.fail_stops().into_iter().map(|stop| stop.why).collect(), problems)
+            (sim.0.world.fail_stops().into_iter().map(|stop| stop.why).collect(), problems, errors)
         };
         world::run(Seed(1), Default::default(), test).unwrap()
     }
@@ -198,13 +201,16 @@ mod tests {
     #[test]
     fn a_leader_or_a_follower_that_differs_from_the_majority_stops() {
         for numbers in [[2, 1, 1], [1, 1, 2]] {
-            let (stops, _) = diverge(numbers);
+            let (stops, _, errors) = diverge(numbers);
+            assert_eq!(errors, [""; 0]);
             assert!(matches!(&stops[..], [why] if why.contains("2 of 3 voters")), "{stops:?}");
         }
     }
 
     #[test]
-    fn without_a_majority_no_member_stops_and_the_problem_is_listed() {
-        assert_eq!(diverge([1, 2, 3]), (vec![], vec!["states_differ".into()]));
+    fn without_a_majority_no_member_stops_but_writes_are_refused() {
+        let (stops, problems, errors) = diverge([1, 2, 3]);
+        assert_eq!((stops, problems), (vec![], vec!["states_differ".into()]));
+        assert!(errors.len() == 2 && errors.iter().all(|error| error.contains("cairn snapshot save")), "{errors:?}");
     }
 }

@@ -1,8 +1,10 @@
-//! Compares this member's state with those of the voters, and stops the member if a majority has another one.
+//! Compares this member's state with those of the voters, and stops the member if a majority has another one. Without
+//! a majority for any state, it tells the server to refuse the commands that build on it.
 //!
 //! Members keep the digests of their last entries, so they can compare at one index while writes go on.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
 use cairn_model::error::{Context as _, Fault};
@@ -16,6 +18,9 @@ use futures_util::future::join_all;
 
 /// An empty file that keeps a member with a wrong state from serving it after a restart.
 pub(crate) const MARK: &str = "diverged";
+
+/// After this many rounds in which some voters differ and too few agree, the silent ones count as differing.
+const DOUBTFUL_ROUNDS_MAX: u32 = 3;
 
 const REMEDY: &str = "An executor may be nondeterministic, or the hardware may be faulty. Remove this member, run \
                       `cairn reset`, and join again";
@@ -33,15 +38,43 @@ fn differs_from(server: &Server) -> MutexGuard<'_, BTreeSet<NodeId>> {
     server.differs_from.lock().expect("no code panics while it holds the members")
 }
 
+/// What the voters have answered in one round.
+#[derive(Default)]
+struct Answers {
+    /// The number of voters for each index and digest that differs from this member's.
+    differing: BTreeMap<(Index, u64), usize>,
+    /// The index of each answer that equals this member's.
+    agreeing: Vec<Index>,
+}
+
 pub(crate) async fn watch(server: Arc<Server>) {
+    let mut doubtful_rounds = 0;
     loop {
         let _ = server.io.clock.timeout(DIGEST_PERIOD, server.reader.digests().suspicion.notified()).await;
         let voters = server.raft.status().voters.clone();
         differs_from(&server).retain(|id| voters.contains(id));
-        let mut differing = compare(&server, &voters, server.raft.status().applied).await;
+        let Answers { mut differing, mut agreeing } = compare(&server, &voters, server.raft.status().applied).await;
         // Those that are behind have answered for earlier indexes. All of them can answer for the earliest.
-        let Some(index) = differing.keys().map(|(index, _)| *index).min() else { continue };
-        differing.extend(compare(&server, &voters, index).await);
+        if let Some(index) = differing.keys().map(|(index, _)| *index).min() {
+            let again = compare(&server, &voters, index).await;
+            differing.extend(again.differing);
+            // An agreement before that index says nothing about it.
+            agreeing.retain(|at| *at >= index);
+        }
+
+        let is_majority = |count: usize| count > voters.len() / 2;
+        let opposed = differs_from(&server).len();
+        if opposed == 0 || is_majority(agreeing.len() + 1) {
+            doubtful_rounds = 0;
+        } else if !differing.is_empty() {
+            doubtful_rounds += 1;
+        }
+        // A voter that has not answered in time may still make a majority with this member.
+        let is_disputed = doubtful_rounds >= DOUBTFUL_ROUNDS_MAX || opposed > 0 && !is_majority(voters.len() - opposed);
+        if !server.is_state_disputed.swap(is_disputed, Ordering::Relaxed) && is_disputed {
+            tracing::error!("this member's state differs from those of other voters, and no majority agrees with it");
+        }
+
         if let Some(((index, _), agreeing)) = differing.iter().find(|(_, count)| **count > voters.len() / 2) {
             let disk = &server.io.disk;
             if let Err(error) = disk.open(MARK).and_then(|_| disk.sync_dir()) {
@@ -55,21 +88,24 @@ pub(crate) async fn watch(server: Arc<Server>) {
     }
 }
 
-/// Counts the voters for each index and digest that differs from this member's.
-async fn compare(server: &Server, voters: &[NodeId], index: Index) -> BTreeMap<(Index, u64), usize> {
+/// Asks the other voters for their digests at `index`, or at their last index before it.
+async fn compare(server: &Server, voters: &[NodeId], index: Index) -> Answers {
     let others = voters.iter().filter(|id| **id != server.identity.id);
-    let mut differing = BTreeMap::new();
+    let mut answers = Answers::default();
     for (id, theirs) in join_all(others.map(|id| ask(server, *id, index))).await.into_iter().flatten() {
         match server.reader.digests().up_to(theirs.0).filter(|own| own.0 == theirs.0) {
-            Some(own) if own == theirs => drop(differs_from(server).remove(&id)),
+            Some(own) if own == theirs => {
+                differs_from(server).remove(&id);
+                answers.agreeing.push(theirs.0);
+            }
             Some(_) => {
                 differs_from(server).insert(id);
-                *differing.entry(theirs).or_default() += 1;
+                *answers.differing.entry(theirs).or_default() += 1;
             }
             None => {}
         }
     }
-    differing
+    answers
 }
 
 /// `None` if the voter is unreachable, too far ahead, or of a version before 0.4.

@@ -40,6 +40,7 @@ extern crate cairn_model;
 pub(crate) mod access;
 mod actors;
 pub mod admission;
+mod agreement;
 mod browse;
 pub mod budget;
 mod calendar;
@@ -170,6 +171,8 @@ pub struct Server {
     pub renewals: Renewals,
     /// The voters whose state differed from this one at the last comparison.
     pub differs_from: Mutex<BTreeSet<NodeId>>,
+    /// Some voters' states differ, and no majority is known to share this member's.
+    pub is_state_disputed: std::sync::atomic::AtomicBool,
     /// The jobs and tasks that need a blob which the last repair has found on no server.
     pub lacking_blobs: Mutex<BTreeSet<String>>,
     /// Whether the data directory has a damaged state file that was set aside.
@@ -247,6 +250,7 @@ impl Server {
             budget: Budget::new(bounds.answer_budget),
             renewals: Renewals::default(),
             differs_from: Mutex::default(),
+            is_state_disputed: false.into(),
             deployed: Default::default(),
             suspicions: Default::default(),
             logins: Mutex::default(),

@@ -198,6 +198,7 @@ impl Server {
             {
                 return Ok(done);
             }
+            self.check_agreement(command.kind())?;
             match self.check_format(traits.format) {
                 // Waiting would delay the other commands of a follower's call.
                 Err(status) if status.code() == Code::Unavailable && source != Source::FollowerBatch => {
