@@ -122,10 +122,11 @@ impl Core {
     /// As leader: takes a follower's answer to a heartbeat. A repeated or late one only causes another probe.
     pub(super) fn note_loss_report(&mut self, answer: &Message) {
         let next = self.raw.raft.raft_log.last_index() + 1;
-        let Some(progress) = self.raw.raft.mut_prs().get_mut(answer.from).filter(|_| answer.index != 0) else {
-            self.recovery.reported.remove(&answer.from);
+        self.recovery.reported.remove(&answer.from);
+        if answer.index == 0 {
             return;
-        };
+        }
+        let Some(progress) = self.raw.raft.mut_prs().get_mut(answer.from) else { return };
         self.recovery.reported.insert(answer.from, answer.index);
         if answer.reject && progress.matched > 0 {
             progress.matched = 0;

@@ -133,7 +133,10 @@ fn choose(runs: &[Run], last_run: Option<&Run>, base: (Index, Term)) -> Result<K
             continue;
         }
         for (index, record) in run.numbered.range(base.0.next().0..) {
-            let Some(term) = term_of(*index, record).filter(|_| *index == kept.last.0.next().0) else { break };
+            if *index != kept.last.0.next().0 {
+                break;
+            }
+            let Some(term) = term_of(*index, record) else { break };
             kept.records.push((*index, record.clone()));
             kept.last = (Index(*index), term);
         }
