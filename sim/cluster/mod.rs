@@ -413,7 +413,6 @@ impl Cluster {
             violations: &self.watch.violations,
             servers: oracles.get::<Membership>().servers(),
             voters,
-            healed_at: self.healed_at.get().copied(),
             last_mishap: self.world.network.last_mishap(),
         };
         self.audit.lock().unwrap().run(&truth, state);

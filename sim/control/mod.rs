@@ -224,7 +224,6 @@ impl Observer for Judge {
             violations: &self.ledger.violations,
             servers: vec![SERVER.0],
             voters: 1,
-            healed_at: None,
             last_mishap: None,
         };
         cost::of("audit", || self.audit.borrow_mut().run(&truth, &world.cluster.reader()));

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_model::io::RngStream;
+use cairn_model::limits::SMALL_BYTES_MAX;
 use cairn_model::limits::{SESSION_ANSWER_BYTES_MAX, SESSION_TTL};
 use cairn_model::proto::etcdserverpb::request_op::Request;
 use cairn_model::proto::etcdserverpb::response_op::Response;
@@ -208,9 +209,14 @@ pub(super) fn number(bytes: &[u8]) -> u64 {
 /// Encodes a number as a value of `bytes` bytes. Padding derived from the number comes first, so a truncated value is
 /// invalid.
 fn value(number: u64, bytes: usize) -> Bytes {
+    // Of a large value, only the last eighth repeats itself. So it is sent compressed, and still fills a thin link.
+    let noise_words = if bytes > SMALL_BYTES_MAX { bytes / 8 * 7 / 8 } else { 0 };
+    let hash = |word: usize| xxhash_rust::xxh3::xxh3_64_with_seed(&word.to_le_bytes(), number).to_le_bytes();
+    let mut value = Vec::from_iter((0..noise_words).map(hash)).into_flattened();
     let number = number.to_be_bytes();
-    let before = (number.len()..bytes).map(|at| !number[at % number.len()]);
-    before.chain(number).collect()
+    value.extend((value.len() + number.len()..bytes).map(|at| !number[at % number.len()]));
+    value.extend(number);
+    value.into()
 }
 
 /// Decodes a value's number; 0 if any byte differs from what `value` writes.

@@ -161,8 +161,7 @@ impl Watch {
     fn show_frame(&self, host: &Arc<Host>, frame: &[u8]) -> Result<(), String> {
         let frame = v1::RaftFrame::decode(frame).map_err(|_| format!("host {} sent garbage", host.id))?;
         let Watched { oracles, logs, .. } = &mut *self.state();
-        for wire in frame.messages {
-            let message = codec::message_from_wire(wire).map_err(|error| error.to_string())?;
+        for message in codec::messages_of_frame(frame).map_err(|error| error.to_string())? {
             let disks = &mut LogsOfMembers { logs, sender: Some(host) };
             oracles.each_mut().for_each(|oracle| oracle.on_message(&message, disks, &self.violations));
             logs.heard(NodeId(message.from), host);

@@ -30,6 +30,7 @@ pub const NAMES: &[&str] = &[
     "JOBS_PAGE_MAX",
     "KEEP_ALIVES_MAX",
     "OUTPUT_PIECE_BYTES",
+    "PACING_WINDOW_MIN",
     "PAGED_RANGES_KEPT",
     "PASS_INSTANCES_MAX",
     "RANGE_PAGE_KEYS",

@@ -16,7 +16,7 @@ use cairn_model::history::History;
 use cairn_model::io::{Io, Rng, RngStream, Tokens};
 use cairn_model::limits::{
     CLOCK_DRIFT_PPM_MAX, ELECTION_TIMEOUT, ELECTION_TIMEOUT_MIN, EVENTS_MAX, LOG_BYTES_KEPT, LOG_ENTRIES_KEPT,
-    READ_BYTES_MAX, SNAPSHOT_CHUNK_BYTES, TAIL_BYTES_MAX, TICK, VOTERS_TARGET_MAX,
+    READ_BYTES_MAX, SNAPSHOT_CHUNK_BYTES, TAIL_BYTES_MAX, VOTERS_TARGET_MAX,
 };
 use cairn_node::Role;
 use cairn_raft::core::Flow;
@@ -265,11 +265,6 @@ impl Plan {
         let room = self.flow.uncommitted_bytes == uncommitted_bytes;
         let keeps_up = self.flow.append_bytes == append_bytes || self.flow.appends == appends;
         self.faults.iter().all(far) && self.weather == Weather::CALM && room && keeps_up
-    }
-
-    /// Whether a single value keeps a link busy for longer than a heartbeat's period.
-    pub(crate) fn has_bulk(&self) -> bool {
-        self.weather.bytes_per_ms > 0 && self.value_bytes as u64 / self.weather.bytes_per_ms >= TICK.as_millis() as u64
     }
 
     /// Whether the cluster gets over a server's fault as soon as with the default settings. Elections may be slower,

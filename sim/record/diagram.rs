@@ -53,9 +53,8 @@ fn note(at: f64, note: &Note) -> Value {
             json!(["status", at, member.0, status.role.name(), status.term.0, text])
         }
         Note::Frame { from, to, frame, arrives } => {
-            let messages = v1::RaftFrame::decode(frame.clone()).map(|frame| frame.messages).unwrap_or_default();
-            let messages: Vec<_> =
-                messages.into_iter().filter_map(|wire| codec::message_from_wire(wire).ok()).collect();
+            let messages = codec::messages_of_frame(v1::RaftFrame::decode(frame.clone()).unwrap_or_default());
+            let messages = messages.unwrap_or_default();
             let kinds = messages.iter().map(|message| {
                 let kind = format!("{:?}", message.get_msg_type());
                 let kind = kind.trim_start_matches("Msg").to_owned();

@@ -115,6 +115,31 @@ pub fn sealed(message: v1::RaftMessage) -> v1::RaftMessage {
     v1::RaftMessage { checksum: sum, ..message }
 }
 
+/// Compresses a frame's messages, if that makes them smaller.
+pub fn compress_frame(frame: &mut v1::RaftFrame) {
+    let inner = v1::RaftFrame { messages: std::mem::take(&mut frame.messages), ..Default::default() };
+    let plain = inner.encode_to_vec();
+    match zstd::bulk::compress(&plain, 1) {
+        Ok(compressed) if compressed.len() < plain.len() => frame.compressed = compressed.into(),
+        _ => frame.messages = inner.messages,
+    }
+}
+
+/// Decodes the messages of a frame, compressed or not.
+///
+/// # Errors
+/// They cannot be decompressed, or one is malformed.
+pub fn messages_of_frame(mut frame: v1::RaftFrame) -> Result<Vec<Message>, CodecError> {
+    if !frame.compressed.is_empty() {
+        // The buffer gets the size that zstd's header states, within this bound.
+        let size = zstd::zstd_safe::get_frame_content_size(&frame.compressed).ok().flatten().unwrap_or(0);
+        let plain = zstd::bulk::decompress(&frame.compressed, size.min(MESSAGE_BYTES_MAX as u64) as usize);
+        let plain = Bytes::from(plain.map_err(|error| bad("compressed frame", error))?);
+        frame = v1::RaftFrame::decode(plain).map_err(|error| bad("compressed frame", error))?;
+    }
+    frame.messages.into_iter().map(message_from_wire).collect()
+}
+
 fn snapshot_to_wire(snapshot: &Snapshot) -> v1::RaftSnapshot {
     let meta = snapshot.get_metadata();
     v1::RaftSnapshot {
@@ -374,10 +399,9 @@ mod tests {
         fn garbage_is_an_error(bytes in proptest::collection::vec(any::<u8>(), 0..200), index in 1u64..) {
             prop_assert!(entry_of_record(Index(index), &bytes).is_err());
             if let Ok(frame) = v1::RaftFrame::decode(&*bytes) {
-                for message in frame.messages {
-                    let _ = message_from_wire(message);
-                }
+                let _ = messages_of_frame(frame);
             }
+            let _ = messages_of_frame(v1::RaftFrame { compressed: bytes.clone().into(), ..Default::default() });
             let _ = conf_state(&bytes);
             let _ = conf_change(&bytes);
         }
@@ -408,6 +432,21 @@ mod tests {
         assert!(entry_from_wire(entry(0, ENTRY_BYTES_MAX + 1)).is_err());
         assert!(entry_from_wire(entry(1, 0)).is_err());
         assert!(entry_from_wire(entry(9, 0)).is_err());
+    }
+
+    #[test]
+    fn a_compressed_frame_is_read_back_and_bounded() {
+        let mut append = Message::default();
+        append.set_msg_type(MessageType::MsgAppend);
+        append.entries.push(Entry { index: 1, term: 1, data: vec![7; 1 << 20].into(), ..Entry::default() });
+        let compressed = |count| {
+            let mut frame = v1::RaftFrame { messages: vec![message_to_wire(&append); count], ..Default::default() };
+            compress_frame(&mut frame);
+            frame
+        };
+        assert!(compressed(2).encoded_len() < 1_000);
+        assert!(messages_of_frame(compressed(2)).unwrap() == [append.clone(), append.clone()]);
+        assert!(messages_of_frame(compressed(MESSAGE_BYTES_MAX >> 20)).is_err());
     }
 
     #[test]

@@ -20,6 +20,7 @@
 //!    is the shortest timeout that may be configured. The leader lease (`raft/reads`) depends on this.
 //! 10. A member whose log has lost entries votes as if it still had them, and does not campaign (`core/loss`).
 
+mod bulk;
 mod compaction;
 mod early_election;
 mod healing;
@@ -348,6 +349,9 @@ impl Core {
             sometimes!("a request to campaign waited for the disk");
             self.timeout_now = Some(message);
             return Ok(());
+        }
+        if kind == MessageType::MsgAppendResponse {
+            self.maybe_end_probe(&message);
         }
         let committed = self.committed();
         // The remaining errors are for messages from removed members, and can be ignored.
@@ -743,6 +747,7 @@ impl Core {
             beat.commit_term = self.raw.raft.raft_log.term(beat.commit).unwrap_or_default();
             self.add_last_index(beat);
         }
+        immediate.iter_mut().for_each(|message| self.empty_large_probe(message));
         let promised = self.unpersisted.iter().rev().find(|write| write.promise).map(|write| write.number);
         let written = self.unpersisted.back().map(|write| write.number);
         effects.send.extend(self.hold(promised, immediate));

@@ -53,11 +53,23 @@ pub type Prologue = Box<dyn Fn(&Status, ClusterTime) -> Option<Bytes> + Send + S
 /// A value that is dropped when its proposal has ended.
 pub(crate) type Held = Option<Box<dyn Send>>;
 
+/// Where a command goes in the log.
+#[doc(hidden)]
+#[derive(Clone, Copy)]
+pub struct Order {
+    /// It must be the first of its entry.
+    pub first: bool,
+    /// It is small, and a lease or the cluster's own work depends on it, so it does not wait for bandwidth.
+    pub is_urgent: bool,
+}
+
 pub(crate) struct Proposal {
     pub(crate) held: Held,
     pub(crate) command: Bytes,
     /// Whether the command must be the first of its log entry.
     pub(crate) first: bool,
+    /// Whether it overtakes the commands that wait for [the links](crate::pacing).
+    pub(crate) is_urgent: bool,
     pub(crate) reply: Reply<(Bytes, Index)>,
 }
 
@@ -122,6 +134,8 @@ pub(crate) struct Shared {
     removed: AtomicBool,
     /// The last durable index at the latest tick.
     pub(crate) persisted: AtomicU64,
+    /// The peer from which a part of a large message has arrived since the latest tick, or 0.
+    pub(crate) receiving_from: AtomicU64,
     /// A cluster time with its local monotonic time: of the latest applied stamp or, on the leader, of its last
     /// progress.
     time: Mutex<(ClusterTime, Monotonic)>,
@@ -182,6 +196,7 @@ impl Shared {
             leader_changed: Notify::new(),
             removal: Notify::new(),
             persisted: AtomicU64::default(),
+            receiving_from: AtomicU64::default(),
             removed: AtomicBool::default(),
             time: Mutex::new((time, now)),
             anchor: Mutex::default(),
@@ -240,7 +255,8 @@ impl RaftHandle {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose(&self, command: Bytes, first: bool) -> Result<(Bytes, Index), ProposeError> {
-        self.propose_holding(command, first, None).await
+        let is_urgent = command.len() <= limits::SMALL_BYTES_MAX;
+        self.propose_holding(command, Order { first, is_urgent }, None).await
     }
 
     /// Like [`Self::propose`]. `held` lives until the command is applied or has failed, also if the caller gives up.
@@ -248,7 +264,7 @@ impl RaftHandle {
     pub async fn propose_holding(
         &self,
         command: Bytes,
-        first: bool,
+        Order { first, is_urgent }: Order,
         held: Option<Box<dyn Send>>,
     ) -> Result<(Bytes, Index), ProposeError> {
         // Every member must be able to accept an appended entry, forever.
@@ -256,7 +272,7 @@ impl RaftHandle {
             return Err(ProposeError::TooLarge(command.len()));
         }
         let (reply, answer) = oneshot::channel();
-        self.queue(Request::Propose(Proposal { held, command, first, reply }))?;
+        self.queue(Request::Propose(Proposal { held, command, first, is_urgent, reply }))?;
         self.shared.doorbell.ring_soon().await;
         answer.await.unwrap_or(Err(ProposeError::Unknown))
     }
@@ -384,6 +400,23 @@ impl RaftHandle {
         if let Some(of) = self.heard_mut().get_mut(&from) {
             of.disk_space = space;
         }
+    }
+
+    /// Records whether a peer can read compressed frames.
+    #[doc(hidden)]
+    pub fn note_accepts_zstd(&self, from: NodeId, accepts: bool) {
+        let mut accepting = self.shared.report.accepting_zstd();
+        if !accepts {
+            accepting.remove(&from);
+        } else if accepting.len() < limits::MEMBERS_MAX {
+            accepting.insert(from);
+        }
+    }
+
+    /// Records that a part of a large message has arrived from a peer.
+    #[doc(hidden)]
+    pub fn note_receiving(&self, from: NodeId) {
+        self.shared.receiving_from.store(from.0, Ordering::Relaxed);
     }
 
     /// Sets the free disk space that this member reports to its peers.

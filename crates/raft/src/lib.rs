@@ -35,6 +35,7 @@ pub mod log;
 mod logger;
 pub mod manager;
 pub mod owner;
+mod pacing;
 pub mod reads;
 pub mod snapshot;
 mod stalls;

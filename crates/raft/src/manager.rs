@@ -7,6 +7,7 @@
 //! A proposal ends in one of three ways. **Done**: its entry was applied, here is the reply. **Not done**: it was
 //! refused, or another entry was committed at its index. **Unknown**: the caller's deadline passed first.
 
+mod proposals;
 mod snapshots;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -33,6 +34,7 @@ use crate::handle::{Held, Proposal, ProposeError, RaftHandle, Reply, Request, Sh
 use crate::leader_clock::LeaderClock;
 use crate::log::{Identity, Log, Protection};
 use crate::owner::{ApplyJob, ApplyOwner, Done, LogJob, LogOwner, Now};
+use crate::pacing::Pacing;
 use crate::reads::{Reads, lease_span};
 use crate::snapshot::{Served, SnapshotJob, SnapshotOwner, Snapshots};
 use crate::stalls::{Progress, Stall, Stalls};
@@ -201,6 +203,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
         metrics,
         proposals: Vec::new(),
         proposals_bytes: 0,
+        pacing: Pacing::default(),
         stalls: Stalls::new(election_ticks, io.clock.now()),
         waiters: BTreeMap::new(),
         anchor: None,
@@ -271,6 +274,7 @@ struct Manager {
     /// Proposals accepted but not yet appended, and their total bytes.
     proposals: Vec<Proposal>,
     proposals_bytes: u64,
+    pacing: Pacing,
     stalls: Stalls,
     /// Callers that wait for entries which this member appended, by index.
     waiters: BTreeMap<Index, (Term, Waiter)>,
@@ -614,16 +618,7 @@ impl Manager {
 
     fn on_request(&mut self, request: Request) {
         match request {
-            Request::Propose(Proposal { reply, .. })
-                if self.proposals.len() + self.waiters.len() >= limits::PROPOSALS_PENDING_MAX
-                    || self.proposals_bytes >= limits::UNCOMMITTED_BYTES_MAX =>
-            {
-                let _ = reply.send(Err(ProposeError::Busy));
-            }
-            Request::Propose(proposal) => {
-                self.proposals_bytes += proposal.command.len() as u64;
-                self.proposals.push(proposal);
-            }
+            Request::Propose(proposal) => self.on_proposal(proposal),
             Request::ProposeFor { command, based_on, reply } => {
                 let proposed = match self.stamp(&self.core.status()) {
                     Some(stamp) => self.core.propose_for(stamp, command, based_on),
@@ -690,6 +685,10 @@ impl Manager {
         if self.status.applied == self.status.last {
             self.note_progress();
         }
+        let sender = self.shared.receiving_from.swap(0, Ordering::Relaxed);
+        if sender != 0 {
+            self.core.on_receiving(NodeId(sender));
+        }
         self.core.tick();
         self.core.maybe_campaign_alone();
         self.core.maybe_leave_joint();
@@ -741,6 +740,9 @@ impl Manager {
 
     /// Performs all pending work. Returns true once the manager has stopped.
     fn perform_all(&mut self) -> Result<bool, Fault> {
+        for message in self.pacing.on_status(&self.core.status(), self.io.clock.now()) {
+            self.send(message);
+        }
         self.flush_proposals();
         // raft-rs drops a read that comes before the term's first commit, and it would be repeated only ticks later.
         let is_anchored = self.anchor.is_some_and(|clock| clock.term == self.core.term());
@@ -752,79 +754,6 @@ impl Manager {
         self.publish();
         self.maybe_stop();
         Ok(self.checkpointed)
-    }
-
-    /// Returns the cluster time for new entries, after it has appended the prologue that they need. `None` until this
-    /// leader has applied an entry of its term, and while its log takes no prologue.
-    fn stamp(&mut self, now: &Status) -> Option<ClusterTime> {
-        let clock = self.anchor.filter(|clock| now.role == Role::Leader && clock.term == now.term)?;
-        let stamp = clock.at(self.io.clock.now());
-        if let Some(command) = self.shared.prologue.get().and_then(|prologue| prologue(now, stamp)) {
-            self.core.propose(stamp, vec![command]).ok()?;
-        }
-        Some(stamp)
-    }
-
-    /// Batches the queued proposals into as few entries as the limits allow.
-    fn flush_proposals(&mut self) {
-        if self.proposals.is_empty() {
-            return;
-        }
-        let status = self.core.status();
-        if status.role != Role::Leader {
-            sometimes!("a leader that stepped down had proposals left");
-            self.anchor = None;
-            self.proposals_bytes = 0;
-            for proposal in self.proposals.drain(..) {
-                let _ = proposal.reply.send(Err(ProposeError::NotLeader(status.leader)));
-            }
-            return;
-        }
-        // Backpressure: the leader proposes nothing while its state machine has a backlog.
-        if !self.backlog.is_empty() {
-            return;
-        }
-        // An entry costs every member a sync and a commit, whatever it holds: small ones wait for those under way.
-        let is_small = self.proposals.len() < limits::BATCH_COMMANDS_MAX / 4
-            && self.proposals_bytes < limits::SMALL_BYTES_MAX as u64 * 4;
-        if is_small && status.last.0 >= status.commit.0 + limits::SMALL_ENTRIES_IN_FLIGHT_MAX {
-            return;
-        }
-        if self.core.is_handing_over() {
-            sometimes!("proposals waited while leadership was handed over");
-            return;
-        }
-        // Until an entry of this term is applied, the proposals wait.
-        let Some(stamp) = self.stamp(&status) else {
-            sometimes!("proposals waited for the first entry of the term");
-            return;
-        };
-        self.proposals_bytes = 0;
-        let mut proposals = std::mem::take(&mut self.proposals).into_iter().peekable();
-        while proposals.peek().is_some() {
-            let (mut commands, mut replies, mut bytes) = (Vec::new(), Vec::new(), 0);
-            while let Some(Proposal { command, reply, held, .. }) =
-                proposals.next_if(|Proposal { command, first, .. }| {
-                    let fits = bytes + command.len() <= limits::BATCH_BYTES_MAX;
-                    commands.is_empty() || !first && fits && commands.len() < limit!(limits::BATCH_COMMANDS_MAX)
-                })
-            {
-                bytes += command.len();
-                commands.push(command);
-                replies.push((reply, held));
-            }
-            match self.core.propose(stamp, commands) {
-                Ok((index, term)) => {
-                    self.waiters.insert(index, (term, Waiter::Commands(replies)));
-                }
-                Err(refused) => {
-                    let error = self.refusal(refused);
-                    for (reply, _) in replies {
-                        let _ = reply.send(Err(error));
-                    }
-                }
-            }
-        }
     }
 
     fn drive(&mut self) -> Result<(), Fault> {
@@ -848,16 +777,8 @@ impl Manager {
 
     fn perform(&mut self, effects: Effects) {
         for message in effects.send {
-            let to = NodeId(message.to);
-            let announces = message.get_msg_type() == MessageType::MsgSnapshot;
-            if !self.transport.send(message) {
-                self.metrics.messages_dropped.inc();
-                self.metrics.peers.of(to).send_errors.inc();
-                if announces {
-                    self.core.on_snapshot_failed(to);
-                } else {
-                    self.core.on_unreachable(to);
-                }
+            if let Some(message) = self.pacing.pass(message, &self.status, self.io.clock.now()) {
+                self.send(message);
             }
         }
         if let Some(write) = effects.write {
@@ -881,6 +802,20 @@ impl Manager {
         }
         self.take |= effects.take;
         self.maybe_take();
+    }
+
+    fn send(&mut self, message: Message) {
+        let to = NodeId(message.to);
+        let announces = message.get_msg_type() == MessageType::MsgSnapshot;
+        if !self.transport.send(message) {
+            self.metrics.messages_dropped.inc();
+            self.metrics.peers.of(to).send_errors.inc();
+            if announces {
+                self.core.on_snapshot_failed(to);
+            } else {
+                self.core.on_unreachable(to);
+            }
+        }
     }
 
     /// Whether the log's queue takes all that one round of effects can add.

@@ -1,9 +1,12 @@
-//! Raft messages to peers: one stream per peer, opened again when it breaks, with a bounded queue in front.
+//! Raft messages to peers: two streams per peer, each opened again when it breaks, with a bounded queue in front.
+//!
+//! One stream carries the entries, and the other everything else. Each has its own connection, so that heartbeats and
+//! votes do not wait behind megabytes in a socket's buffer.
 //!
 //! Raft tolerates message loss. Messages queued for a broken stream are dropped, because newer ones supersede them by
 //! the time the peer is back. Every loss is reported to Raft as an unreachable peer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,16 +19,17 @@ pub use cairn_model::headers::{CLUSTER, TO};
 use cairn_model::ids::{Address, ClusterId, Incarnation, NodeId};
 use cairn_model::io::{ChannelError, Clock, Io, TaskHandle};
 use cairn_model::limits::{
-    APPEND_BYTES_MAX, FORMAT_FIRST, FRAME_MESSAGES_MAX, MEMBERS_MAX, PEER_QUEUE_MAX, RECONNECT_PAUSE_MAX,
-    RECONNECT_PAUSE_MIN,
+    APPEND_BYTES_MAX, COMPRESSED_FRAME_BYTES_MIN, FORMAT_FIRST, FRAME_MESSAGES_MAX, MEMBERS_MAX, PEER_QUEUE_MAX,
+    RECONNECT_PAUSE_MAX, RECONNECT_PAUSE_MIN,
 };
 use cairn_model::proto::v1;
 use cairn_model::proto::v1::peer_client::PeerClient;
 use cairn_model::wire::Wire as _;
 use futures_util::future::{Either, select};
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 use tokio::sync::mpsc;
 use tonic::Request;
+use tonic::codegen::http;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 
@@ -65,6 +69,11 @@ impl Hello {
             metadata.insert(FORMAT, self.format.into());
         }
         metadata.insert(ADDRESS, self.address.as_str().parse().expect("an address is plain text"));
+    }
+
+    /// The member that a stream's headers name as its sender.
+    pub fn sender(headers: &http::HeaderMap) -> Option<NodeId> {
+        Some(NodeId(headers.get(FROM)?.to_str().ok()?.parse().ok()?))
     }
 
     /// Reads the metadata of a stream.
@@ -107,14 +116,19 @@ pub struct Transport {
     pub(crate) report: Arc<Report>,
 }
 
-/// What a member tells its peers about itself with every frame.
+/// What a member tells its peers about itself with every frame, and which of them can read a compressed one.
 #[derive(Default)]
 pub(crate) struct Report {
     apply_lag_ms: AtomicU64,
     disk_space: Mutex<Option<v1::DiskSpace>>,
+    accepting_zstd: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Report {
+    pub(crate) fn accepting_zstd(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
+        self.accepting_zstd.lock().expect("no code panics while it holds the peers")
+    }
+
     pub(crate) fn disk_space(&self) -> MutexGuard<'_, Option<v1::DiskSpace>> {
         self.disk_space.lock().expect("no code panics while it holds the disk space")
     }
@@ -135,8 +149,22 @@ pub const REMOVED: &str = "cairn-removed";
 struct Link {
     /// Tried in turn: the address that the peer advertises, then the one in the state.
     addresses: Vec<Address>,
+    control: Stream,
+    entries: Stream,
+}
+
+/// What a stream carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Content {
+    /// Heartbeats, votes, reads and all answers.
+    Control,
+    /// Appends and announcements of snapshots, which must keep their order.
+    Entries,
+}
+
+struct Stream {
     queue: mpsc::Sender<Message>,
-    /// The last stream has failed because the peer's port refused the connection.
+    /// The last call has failed because the peer's port refused the connection.
     is_refused: Arc<AtomicBool>,
     _task: TaskHandle,
 }
@@ -205,11 +233,13 @@ impl Transport {
                 addresses.push(address.clone());
             }
         }
+        self.report.accepting_zstd().retain(|id| wanted.contains_key(id));
         self.links.retain(|id, link| wanted.get(id).is_some_and(|addresses| *addresses == link.addresses));
         for (id, addresses) in wanted {
             if !self.links.contains_key(&id) {
-                let link = self.open(id, addresses);
-                self.links.insert(id, link);
+                let control = self.open(id, Content::Control, addresses.clone());
+                let entries = self.open(id, Content::Entries, addresses.clone());
+                self.links.insert(id, Link { addresses, control, entries });
             }
         }
     }
@@ -226,29 +256,46 @@ impl Transport {
         self.links.get(&id).and_then(|link| link.addresses.first())
     }
 
-    fn open(&self, to: NodeId, addresses: Vec<Address>) -> Link {
+    fn open(&self, to: NodeId, content: Content, addresses: Vec<Address>) -> Stream {
         let (sender, queue) = mpsc::channel(PEER_QUEUE_MAX);
-        let hello = self.hello(to);
         let is_refused = Arc::<AtomicBool>::default();
-        let shared =
-            LinkShared { is_refused: is_refused.clone(), report: self.report.clone(), traffic: self.traffic.of(to) };
-        let task = run_link(self.io.clone(), hello, addresses.clone(), queue, self.news.clone(), shared);
-        Link { addresses, queue: sender, is_refused, _task: self.io.spawn.spawn("peer stream", Box::pin(task)) }
+        let shared = StreamShared {
+            to,
+            content,
+            is_refused: is_refused.clone(),
+            report: self.report.clone(),
+            traffic: self.traffic.of(to),
+        };
+        let task = run_stream(self.io.clone(), self.hello(to), addresses, queue, self.news.clone(), shared);
+        Stream { queue: sender, is_refused, _task: self.io.spawn.spawn("peer stream", Box::pin(task)) }
     }
 
     /// Whether the last [`News::Unreachable`] of a peer was for a refused connection.
     pub(crate) fn is_refused(&self, id: NodeId) -> bool {
-        self.links.get(&id).is_some_and(|link| link.is_refused.load(Relaxed))
+        self.links.get(&id).is_some_and(|link| link.control.is_refused.load(Relaxed))
     }
 
     /// Queues a message; false if it was dropped, because the peer is unknown or its queue is full.
     pub fn send(&self, message: Message) -> bool {
-        self.links.get(&NodeId(message.to)).is_some_and(|link| link.queue.try_send(message).is_ok())
+        let Some(link) = self.links.get(&NodeId(message.to)) else { return false };
+        let queue = match message.get_msg_type() {
+            MessageType::MsgAppend | MessageType::MsgSnapshot => &link.entries.queue,
+            _ => return link.control.queue.try_send(message).is_ok(),
+        };
+        // raft-rs sends an empty append for each answer to a heartbeat. Behind a large entry they would fill the queue,
+        // which counts as a loss, and the entry would be sent again.
+        let is_empty = message.get_msg_type() == MessageType::MsgAppend && message.entries.is_empty();
+        if is_empty && queue.max_capacity() - queue.capacity() >= FRAME_MESSAGES_MAX {
+            return true;
+        }
+        queue.try_send(message).is_ok()
     }
 }
 
-/// What a link's task shares with the transport.
-struct LinkShared {
+/// What a stream's task shares with the transport.
+struct StreamShared {
+    to: NodeId,
+    content: Content,
     traffic: Arc<Traffic>,
     is_refused: Arc<AtomicBool>,
     report: Arc<Report>,
@@ -259,14 +306,15 @@ struct LinkShared {
 const STREAM_WORKED_AFTER: Duration = Duration::from_millis(250);
 
 /// Keeps one stream open for as long as the link exists.
-async fn run_link(
+async fn run_stream(
     io: Io,
     hello: Hello,
     addresses: Vec<Address>,
     mut queue: mpsc::Receiver<Message>,
     news: mpsc::Sender<News>,
-    LinkShared { is_refused, report, traffic }: LinkShared,
+    shared: StreamShared,
 ) {
+    let StreamShared { content, is_refused, traffic, .. } = &shared;
     let mut jitter = io.rng.stream(&format!("reconnect to {}", hello.to));
     let mut backoff = Backoff::new(RECONNECT_PAUSE_MIN, RECONNECT_PAUSE_MAX);
     let failures = Repeats::new();
@@ -280,7 +328,7 @@ async fn run_link(
         let mut client = PeerClient::new(io.network.connect(address));
         {
             let call = std::pin::pin!(client.raft(request));
-            let feed = std::pin::pin!(feed(&*io.clock, &report, &traffic, &mut queue, frames));
+            let feed = std::pin::pin!(feed(&*io.clock, &shared, &mut queue, frames));
             match select(call, feed).await {
                 Either::Left((Err(status), _)) => {
                     if status.metadata().contains_key(REMOVED) {
@@ -288,7 +336,8 @@ async fn run_link(
                     }
                     is_refused.store(ChannelError::is_refused(&status), Relaxed);
                     let why = ChannelError::explain(&status);
-                    if failures.is_news(&why, io.clock.now()) {
+                    // Both streams usually fail together, and one warning is enough.
+                    if *content == Content::Control && failures.is_news(&why, io.clock.now()) {
                         tracing::warn!(to = %hello.to, %address, why, "there is no way to a member");
                     }
                 }
@@ -319,8 +368,7 @@ enum Feed {
 /// not.
 async fn feed(
     clock: &dyn Clock,
-    report: &Report,
-    traffic: &Traffic,
+    StreamShared { to, content, traffic, report, .. }: &StreamShared,
     queue: &mut mpsc::Receiver<Message>,
     frames: mpsc::Sender<v1::RaftFrame>,
 ) -> Feed {
@@ -336,17 +384,25 @@ async fn feed(
             bytes += size(&message);
             messages.push(codec::message_to_wire(&message));
         }
-        let frame = v1::RaftFrame {
+        let mut frame = v1::RaftFrame {
             messages: std::mem::take(&mut messages),
-            wall_ms: clock.wall().0,
+            // Entries may travel for seconds, so a time beside them would look like a slow clock.
+            wall_ms: if *content == Content::Control { clock.wall().0 } else { 0 },
             apply_lag_ms: report.apply_lag_ms.load(Relaxed),
             disk_space: *report.disk_space(),
+            accepts_zstd: true,
+            compressed: Default::default(),
         };
+        if bytes >= COMPRESSED_FRAME_BYTES_MIN && report.accepting_zstd().contains(to) {
+            codec::compress_frame(&mut frame);
+            sometimes!(!frame.compressed.is_empty(), "a frame of entries was compressed");
+        }
         traffic.sent_bytes.inc_by(frame.encoded_len() as u64);
         room.send(frame);
     }
 }
 
-fn size(message: &Message) -> usize {
+/// The approximate size of a message's entries on the wire.
+pub(crate) fn size(message: &Message) -> usize {
     message.entries.iter().map(|entry| entry.data.len() + entry.context.len() + 32).sum()
 }

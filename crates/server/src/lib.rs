@@ -152,6 +152,7 @@ pub struct Server {
     sealing_keys: OnceLock<Arc<dyn cairn_model::io::SealingKeys>>,
     channels: Mutex<BTreeMap<Address, Channel>>,
     forwarder: Forwarder,
+    urgent_forwarder: Forwarder,
     /// While the disk is short of space: its free bytes, and the floor.
     short_of_space: Mutex<Option<(u64, u64)>>,
     unmeasured: space::Unmeasured,
@@ -228,6 +229,7 @@ impl Server {
             startup,
             freshness: Default::default(),
             forwarder,
+            urgent_forwarder: Forwarder::new(io.clone(), identity.cluster),
             io,
             identity,
             raft,

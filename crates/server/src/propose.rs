@@ -11,14 +11,14 @@
 use bytes::Bytes;
 use cairn_model::backoff::Backoff;
 use cairn_model::ids::{Index, LeaseId, NodeId};
-use cairn_model::limits::{CONTROL_PERIOD, TICK};
+use cairn_model::limits::{CONTROL_PERIOD, SMALL_BYTES_MAX, TICK};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{self, reply};
 use cairn_model::rules::command::is_uncached_reply;
 use cairn_model::rules::kind::{Growth, Visibility, traits};
 use cairn_model::time::Monotonic;
 use cairn_model::wire::Wire as _;
-use cairn_raft::handle::ProposeError;
+use cairn_raft::handle::{Order, ProposeError};
 use cairn_state::command::Checked;
 use cairn_state::{calendar, command, format, member};
 use futures_util::future::BoxFuture;
@@ -55,6 +55,11 @@ fn is_repeatable(command: &Checked) -> bool {
         Kind::KeepHost(keep) if !keep.leaves => true,
         _ => command.command().session.is_some(),
     }
+}
+
+/// Whether a command must not wait for the bandwidth that others use.
+fn is_urgent(command: &Checked, permit: &Permit) -> bool {
+    matches!(permit.lane, Lane::Urgent | Lane::Renewal) && command.encoded().len() <= SMALL_BYTES_MAX
 }
 
 /// Waits for a leader's answer. `None` if that member is `replaced` first.
@@ -160,11 +165,16 @@ impl Server {
                     return Err(not_leader(self.address_of(leader)?.as_ref()));
                 }
                 let Some(permit) = self.admit(command, deadline).await? else { continue };
-                let channel = || Ok(self.address_of(leader)?.map(|address| self.channel(&address)));
+                // Renewals have a connection of their own, so that they do not wait behind large commands and blobs.
+                let is_urgent = is_urgent(command, &permit);
+                let forwarder = if is_urgent { &self.urgent_forwarder } else { &self.forwarder };
+                let connect =
+                    |address| if is_urgent { self.io.network.connect(&address) } else { self.channel(&address) };
+                let channel = || Ok(self.address_of(leader)?.map(connect));
                 let shares_call =
                     (traits.has_short_reply && !first && permit.lane != Lane::Costly).then_some(permit.lane);
                 let (passed, moved) = ((command.encoded(), shares_call), self.raft.other_leader(leader));
-                let forwarded = self.forwarder.pass_in_lane(leader, channel, passed, deadline, moved);
+                let forwarded = forwarder.pass_in_lane(leader, channel, passed, deadline, moved);
                 // A leader that has handed over may be slow to answer. The new one can repeat a short reply.
                 let replaced = async {
                     if is_repeatable(command) && traits.has_short_reply {
@@ -230,7 +240,8 @@ impl Server {
             self.check_quota(command, deadline).await?;
             let began = self.io.clock.now();
             let proposed = async {
-                let proposed = self.raft.propose_holding(command.encoded(), first, Some(Box::new(permit)));
+                let order = Order { first, is_urgent: is_urgent(command, &permit) };
+                let proposed = self.raft.propose_holding(command.encoded(), order, Some(Box::new(permit)));
                 self.unless_deposed(leader, proposed).await.unwrap_or(Err(ProposeError::Unknown))
             };
             match self.io.clock.deadline(deadline, proposed).await {

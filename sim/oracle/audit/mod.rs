@@ -230,13 +230,7 @@ impl<'a> Scene<'a> {
             Scope::Cluster => "the cluster".into(),
         };
         let all: Vec<String> = self.truth.disturbances.since(from).into_iter().map(describe).collect();
-        let text =
-            if all.is_empty() { "nothing was disturbed".into() } else { format!("disturbed: {}", all.join(", ")) };
-        let is_healed = self.truth.healed_at.is_some_and(|healed| healed < from);
-        match self.truth.plan.has_bulk() && !is_healed {
-            true => format!("{text}; large values went over thin links"),
-            false => text,
-        }
+        if all.is_empty() { "nothing was disturbed".into() } else { format!("disturbed: {}", all.join(", ")) }
     }
 }
 

@@ -26,8 +26,6 @@ pub(crate) struct Truth<'a> {
     pub(crate) servers: Vec<u64>,
     /// The number of voters; 0 while that changes.
     pub(crate) voters: usize,
-    /// When the last fault had ended.
-    pub(crate) healed_at: Option<Duration>,
     /// When the weather last broke a connection or spoilt a message.
     pub(crate) last_mishap: Option<Duration>,
 }

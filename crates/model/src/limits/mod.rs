@@ -78,6 +78,15 @@ pub const APPEND_BYTES_MAX: u64 = 1024 * 1024;
 pub const APPENDS_IN_FLIGHT_MAX: usize = 256;
 /// Entries proposed but not committed, in bytes; above it proposals are refused as exhausted.
 pub const UNCOMMITTED_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// The smallest window of uncommitted commands, in bytes. A leader widens it as far as its links keep up.
+#[doc(hidden)]
+pub const PACING_WINDOW_MIN: usize = 128 * 1024;
+/// Frames of Raft with this many bytes of entries are compressed.
+#[doc(hidden)]
+pub const COMPRESSED_FRAME_BYTES_MIN: usize = 256 * 1024;
+/// The slowest rate at which a client expects a large command to be sent and replicated, in bytes per second.
+#[doc(hidden)]
+pub const LARGE_COMMAND_RATE_MIN: u64 = 128 * 1024;
 /// Committed entries handed to the state at once, in bytes.
 pub const COMMITTED_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Log entries kept in memory for readers and slow followers, in bytes. What is not yet durable and applied stays

@@ -196,7 +196,11 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
     let services = routes_of(calls.clone()).into_axum_router();
     let web =
         handler_of(gateway::routes(node, &services).merge(dashboard::routes(program.pages)).merge(services).into());
+    let server = node.clone();
     Arc::new(move |request| {
+        if request.uri().path() == "/cairn.v1.Peer/Raft" {
+            return calls(peer::note_arrivals(&server, request));
+        }
         let is_web = [AS_JSON, AS_JSON_OLDER, DASHBOARD].iter().any(|start| request.uri().path().starts_with(start));
         if is_web || is_browser_at_root(&request) { web(request) } else { calls(request) }
     })

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use cairn_metrics::peers::Traffic;
 use cairn_model::error::Repeats;
 use cairn_model::ids::{Index, NodeId, Term};
@@ -16,8 +17,25 @@ use cairn_server::{Server, internal};
 use cairn_state::member;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::{self, BoxStream};
+use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
+
+/// A piece of a request's body of this size is a part of entries. Other messages of Raft are much smaller, even in batches.
+const BULK_PIECE_BYTES_MIN: usize = 8 * 1024;
+
+/// Tells Raft whenever a part of a large message arrives on a peer's stream. tonic hands over only whole messages.
+pub(super) fn note_arrivals(server: &Server, request: http::Request<Body>) -> http::Request<Body> {
+    let Some(from) = Hello::sender(request.headers()) else { return request };
+    let raft = server.raft.clone();
+    let note = move |piece: http_body::Frame<Bytes>| {
+        if piece.data_ref().is_some_and(|data| data.len() >= BULK_PIECE_BYTES_MIN) {
+            raft.note_receiving(from);
+        }
+        piece
+    };
+    request.map(|body| Body::new(http_body_util::BodyExt::map_frame(body, note)))
+}
 
 /// The service for peers.
 pub struct PeerService(pub Arc<Server>, pub(super) Repeats);
@@ -83,9 +101,8 @@ impl PeerService {
             self.0.raft.note_heard(hello, WallTime(frame.wall_ms));
             self.0.raft.note_apply_lag(hello.from, std::time::Duration::from_millis(frame.apply_lag_ms));
             self.0.raft.note_disk_space(hello.from, frame.disk_space);
-            let decode =
-                |wire| codec::message_from_wire(wire).map_err(|error| Status::invalid_argument(error.to_string()));
-            let messages: Result<Vec<_>, Status> = frame.messages.into_iter().map(decode).collect();
+            self.0.raft.note_accepts_zstd(hello.from, frame.accepts_zstd);
+            let messages = codec::messages_of_frame(frame).map_err(|error| Status::invalid_argument(error.to_string()));
             sometimes!(messages.is_err(), "a corrupt message was refused");
             let messages = messages?;
             if let Some(other) = messages.iter().find(|message| message.from != hello.from.0) {

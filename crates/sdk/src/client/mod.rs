@@ -46,6 +46,7 @@ use cairn_model::headers;
 use cairn_model::ids::{Address, ClusterId, NodeId, Revision, Seq, SessionId};
 use cairn_model::io::ChannelError;
 use cairn_model::io::{Channel, Io, presenting};
+use cairn_model::limits;
 use cairn_model::limits::{ANSWER_BYTES_MAX, SESSION_TTL};
 use cairn_model::problems::members;
 use cairn_model::proto::health::HealthCheckRequest;
@@ -429,13 +430,17 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]. A rejection by the state machine is returned in the reply, not as an error.
     pub async fn execute_again(&self, cluster: ClusterId, kind: Kind) -> Result<v1::Reply, ClientError> {
-        self.hedged_attempts(Hedging::of_idempotent(&kind), &mut false, |channel, deadline| {
-            let mut request = Request::new(command::plain("", kind.clone()));
-            headers::name(cluster, None, request.metadata_mut());
-            request.set_timeout(deadline.since(self.io.clock.now()));
-            Box::pin(async move { store(channel).execute(request).await })
-        })
-        .await
+        let more = transfer_time(&kind);
+        let client =
+            Self { timeout: self.timeout + more, attempt_timeout: self.attempt_timeout + more, ..self.clone() };
+        client
+            .hedged_attempts(Hedging::of_idempotent(&kind), &mut false, |channel, deadline| {
+                let mut request = Request::new(command::plain("", kind.clone()));
+                headers::name(cluster, None, request.metadata_mut());
+                request.set_timeout(deadline.since(self.io.clock.now()));
+                Box::pin(async move { store(channel).execute(request).await })
+            })
+            .await
     }
 
     /// Executes a command exactly once. Concurrent key-value commands are batched into shared calls, so many can be in
@@ -475,7 +480,8 @@ impl Client {
 
     async fn execute_once(&self, session: SessionId, seq: Seq, kind: &Kind) -> Result<reply::Kind, ClientError> {
         let mut unsure = false;
-        let result = self
+        let client = Self { attempt_timeout: self.attempt_timeout + transfer_time(kind), ..self.clone() };
+        let result = client
             .hedged_attempts(Hedging::of_session(kind), &mut unsure, |channel, deadline| {
                 let acknowledged = self.acknowledged(session);
                 let header = v1::SessionHeader { session: session.0, seq: seq.0, acknowledged };
@@ -604,6 +610,15 @@ impl Client {
             }
         })
     }
+}
+
+/// The further time that an attempt at a large command gets. A second copy would only queue behind the first.
+fn transfer_time(kind: &Kind) -> Duration {
+    let bytes = kind.encoded_len();
+    if bytes <= limits::SMALL_BYTES_MAX {
+        return Duration::ZERO;
+    }
+    Duration::from_millis(bytes as u64 * 1_000 / limits::LARGE_COMMAND_RATE_MIN)
 }
 
 fn answer(reply: v1::Reply) -> Result<reply::Kind, ClientError> {

@@ -39,8 +39,8 @@ use cairn_model::error::Fault;
 use cairn_model::ids::Index;
 use cairn_model::io::{RngStream, TaskHandle};
 use cairn_model::limits::{
-    CONTROL_PERIOD, DEPLOYMENT_ATTEMPTS_MAX, HOST_LEASE, HOST_RENEWAL, RUN_NEWS_MAX, RUN_PAGE_BYTES, SCHEDULE_PAUSE,
-    TICK, WORKER_ATTEMPT,
+    CONTROL_PERIOD, DEPLOYMENT_ATTEMPTS_MAX, HOST_LEASE, HOST_RENEWAL, REQUEST_TIMEOUT_MAX, RUN_NEWS_MAX,
+    RUN_PAGE_BYTES, SCHEDULE_PAUSE, SMALL_BYTES_MAX, TICK, WORKER_ATTEMPT,
 };
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{
@@ -49,6 +49,7 @@ use cairn_model::proto::v1::{
 use cairn_model::rules::auth::ROOT;
 use cairn_model::rules::workflow::PROTOCOL;
 use cairn_model::table::Read;
+use cairn_model::wire::Wire as _;
 use cairn_state::command::Checked;
 use cairn_state::table::View;
 use cairn_state::workflow::object;
@@ -165,8 +166,13 @@ impl Host {
 
     /// `None` if the outcome is unknown.
     fn execute(&self, kind: Kind) -> impl Future<Output = Option<reply::Kind>> {
-        // A renewal must leave time for another.
-        let timeout = if matches!(kind, Kind::KeepHost(_)) { WORKER_ATTEMPT } else { HOST_LEASE };
+        let timeout = match &kind {
+            // A renewal must leave time for another.
+            Kind::KeepHost(_) => WORKER_ATTEMPT,
+            // A second copy would only queue behind the first. A new leader or a broken forward ends the wait.
+            Kind::RecordRuns(records) if records.encoded_len() > SMALL_BYTES_MAX => REQUEST_TIMEOUT_MAX,
+            _ => HOST_LEASE,
+        };
         // Outside the future, which then need not hold the large `kind`.
         let checked = Checked::new(command::plain(ROOT, kind));
         async move {

@@ -1,0 +1,51 @@
+//! What the core does about entries that take long to arrive.
+//!
+//! A leader that is unsure of a follower's log probes it, and raft-rs repeats the probe with all its entries at each answer
+//! to a heartbeat. Heartbeats overtake entries, so a large probe would be sent ten times a second. It therefore goes without
+//! its entries, and they follow once the follower has accepted it.
+
+use cairn_model::ids::NodeId;
+use raft::eraftpb::{Message, MessageType};
+use raft::{ProgressState, StateRole};
+
+use super::Core;
+use crate::transport;
+
+/// The most bytes of entries in a probe. A new leader's first entry is smaller, so a failover takes no further round trip.
+const PROBE_BYTES_MAX: usize = 4 * 1024;
+
+impl Core {
+    /// A part of a large message has arrived from a member. If that is the leader, it is alive, although its heartbeats may
+    /// be late. This only postpones an election: no read and no lease counts on it.
+    pub(crate) fn on_receiving(&mut self, from: NodeId) {
+        let raft = &mut self.raw.raft;
+        if raft.state == StateRole::Follower && raft.leader_id == from.0 {
+            raft.election_elapsed = 0;
+        }
+    }
+
+    /// As leader: removes the entries from a message if it is a large probe.
+    pub(super) fn empty_large_probe(&self, message: &mut Message) {
+        if message.get_msg_type() != MessageType::MsgAppend || transport::size(message) <= PROBE_BYTES_MAX {
+            return;
+        }
+        if self.raw.raft.prs().get(message.to).is_some_and(|progress| progress.state == ProgressState::Probe) {
+            sometimes!("a probe went without its large entries");
+            message.entries.clear();
+        }
+    }
+
+    /// As leader: starts to replicate if a follower has accepted an empty probe. raft-rs does that only if the answer
+    /// tells it of an entry that it did not know the follower to have.
+    pub(super) fn maybe_end_probe(&mut self, answer: &Message) {
+        if !self.leads() || answer.reject || answer.term != self.raw.raft.term {
+            return;
+        }
+        let Some(progress) = self.raw.raft.mut_prs().get_mut(answer.from) else { return };
+        let is_expected = answer.index == progress.matched && answer.index + 1 == progress.next_idx;
+        if progress.state == ProgressState::Probe && is_expected {
+            progress.become_replicate();
+            self.raw.raft.send_append(answer.from);
+        }
+    }
+}
