@@ -234,6 +234,7 @@ impl SimLauncher {
             backup_result: None,
             backup_report: None,
             recorded_report: 0,
+            crashed_at: None,
             exit: None,
         };
         let before = self.attempts.lock().unwrap().insert(token, attempt);
@@ -473,6 +474,15 @@ impl Launcher for SimLauncher {
             _ => Some(print(message.data)),
         };
         input.enumerate().map(answer).filter_map(|output| std::future::ready(output.map(Ok))).boxed()
+    }
+
+    fn confirm_crash(&self, token: Token, reached_at: Monotonic) -> bool {
+        let confirm = |attempt: &mut AttemptDir| {
+            let has_crashed = attempt.crashed_at.is_some();
+            attempt.crashed_at.take_if(|at| *at <= reached_at);
+            has_crashed
+        };
+        self.with(token, confirm).unwrap_or(false)
     }
 
     fn end_unlisted(&self, token: Token) {

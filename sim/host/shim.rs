@@ -21,6 +21,7 @@ use cairn_model::proto::v1::{BackupReport, Exit, OrderResult, Shape, VmStatus, V
 use cairn_model::rules::vm::{EMULATOR, FIRECRACKER};
 use cairn_model::rules::volume::manifest::check_create;
 use cairn_model::time::Monotonic;
+use cairn_worker::supervisor::restart::{Next, Pause};
 use cairn_worker::supervisor::{Config, Effect, Event, Orders, Supervisor, Termination, health, vm};
 
 use super::vm::SimVm;
@@ -99,11 +100,14 @@ pub(super) struct AttemptDir {
     pub(super) backup_report: Option<BackupReport>,
     /// The number of the last report that the worker has confirmed.
     pub(super) recorded_report: u64,
+    /// When its program has exited, while that is not confirmed.
+    pub(super) crashed_at: Option<Monotonic>,
     pub(super) exit: Option<Exit>,
 }
 
 pub(super) struct Shim {
     request: LaunchRequest,
+    config: Config,
     supervisor: Supervisor,
     program: Option<Program>,
     started: Option<Monotonic>,
@@ -116,6 +120,9 @@ pub(super) struct Shim {
     vm: Option<SimVm>,
     /// The token of the order that is being executed; 0 for a direct call.
     order: Option<u64>,
+    /// The pause after an exit, and the restarts so far.
+    pause: Option<(Pause, Exit)>,
+    restarts: u32,
     rng: RngStream,
 }
 
@@ -133,6 +140,7 @@ impl Shim {
         let supervisor = Supervisor::new(config, now);
         let (started, signals, rest_exits, loaded, vm, order) = Default::default();
         Self {
+            config,
             supervisor,
             program: program(&launch.command),
             started,
@@ -141,6 +149,8 @@ impl Shim {
             loaded,
             vm,
             order,
+            pause: None,
+            restarts: 0,
             rng,
             request,
         }
@@ -155,6 +165,19 @@ impl Shim {
         ledger: &Ledger,
     ) -> Option<Exit> {
         let (guests, served) = (&ledger.guests(), ledger.served());
+        if let Some((pause, exit)) = self.pause.clone() {
+            match pause.next(&dir.orders, dir.crashed_at.is_none(), now) {
+                Next::Wait => return None,
+                Next::Finish => return Some(exit),
+                Next::Restart => {
+                    ledger.processes().restarted(&dir.launch, &dir.orders, &ledger.violations);
+                    dir.crashed_at = None;
+                    self.supervisor = Supervisor::new(self.config, now);
+                    self.pause = None;
+                    self.restarts = pause.restarts;
+                }
+            }
+        }
         let mut events = VecDeque::new();
         if let Some(program) = self.program.filter(|_| self.ends_at().is_some_and(|at| now >= at)) {
             events.push_back(Event::Exited(Termination { code: Some(program.code), ..Termination::default() }));
@@ -229,7 +252,18 @@ impl Shim {
                             let volume = volumes.get(&dir.launch.volume);
                             guests.suspended(&dir.launch.volume, volume.map(|volume| &volume.manifest));
                         }
-                        return Some(exit);
+                        let ran = now.since(self.started.unwrap_or(now));
+                        let Some(pause) = Pause::after(&exit, self.request.local_restart, self.restarts, ran, now)
+                        else {
+                            return Some(exit);
+                        };
+                        (self.pause, self.started) = (Some((pause, exit)), None);
+                        (dir.crashed_at, dir.frozen_at, dir.health) = (Some(now), None, Pause::health());
+                        ledger.processes().set_answering(dir.launch.token, false);
+                        if !dir.launch.ports.is_empty() {
+                            served.update(dir.launch.token, false, "");
+                        }
+                        return None;
                     }
                 }
             }

@@ -19,6 +19,7 @@ use crate::host::network::HostId;
 const CAUSE: &str = "each stop has a cause";
 const GRACE: &str = "each stop gets its grace";
 const ON_TIME: &str = "each kill comes on time";
+const RESTART: &str = "only a lasting instance restarts without the cluster";
 
 /// The grace of a task that names none.
 pub(super) const KILL_GRACE: Duration = Duration::from_secs(5);
@@ -113,6 +114,21 @@ impl Processes {
         } else if process.answered.is_some() {
             process.fell_silent.get_or_insert_with(now);
         }
+    }
+
+    /// A shim starts its program again.
+    pub(crate) fn restarted(&mut self, launch: &Launch, orders: &Orders, violations: &Violations) {
+        let Some(process) = self.all.get_mut(&launch.token) else { return };
+        let is_instance = launch.health.is_some() && launch.guest.is_none();
+        if !is_instance
+            || !launch.lasts
+            || !orders.is_listed
+            || process.stop_ordered.is_some()
+            || process.ended.is_some()
+        {
+            violations.add(RESTART, format!("attempt {} of {} was restarted", launch.token, launch.name));
+        }
+        (process.answered, process.fell_silent) = (None, None);
     }
 
     pub(crate) fn stop_ordered(&mut self, token: Token) {

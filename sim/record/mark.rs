@@ -166,6 +166,7 @@ pub const MARKS: &[&str] = &[
     "a service finished",
     "a session was used, or closed, before its expiry was applied",
     "a shim killed its program at the end of the lease",
+    "a shim restarted its program without the cluster",
     "a shim retried the start of its program",
     "a signal came again with its idempotency key",
     "a signal was set aside",

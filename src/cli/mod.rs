@@ -85,6 +85,14 @@ enum Command {
     /// Each gets its kill signal, or its power button, and its whole grace. The package's unit cairn-tasks.service runs this at shutdown.
     #[command(after_help = "Example:\n  cairn stop-tasks --data-dir n2")]
     StopTasks(stopped::StopTasks),
+    /// List the tasks on this machine, or print their output, without the cluster
+    ///
+    /// It reads the node's data directory, so run it as root or as the node's user. The node may be running.
+    #[cfg(target_os = "linux")]
+    #[command(
+        after_help = "Examples:\n  cairn local-tasks --data-dir n2\n  cairn local-tasks --data-dir n2 --logs web/0"
+    )]
+    LocalTasks(node::local::LocalTasks),
     #[command(flatten)]
     Client(Box<ClientCommand>),
     /// Save, check and restore backups
@@ -186,6 +194,8 @@ pub fn main() -> i32 {
             Command::Init(init) => init.run().await.map(|()| 0),
             Command::Reset(reset) => reset.run().await.map(|()| 0),
             Command::StopTasks(stop) => stop.run().await.map(|()| 0),
+            #[cfg(target_os = "linux")]
+            Command::LocalTasks(local) => local.run().map(|()| 0),
             Command::Watchdog(watchdog) => watchdog.run().await.map(|()| 0),
             Command::Generate(generate) => generate.run(Cli::command()).map(|()| 0),
             Command::Start(start) => start.run().await.map(|()| 0),

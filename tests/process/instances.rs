@@ -132,6 +132,43 @@ fn a_stopped_node_keeps_its_addresses_until_its_machine_shuts_down() {
 }
 
 #[test]
+fn a_worker_without_a_leader_restarts_a_crashed_instance() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap", "--role", "server"]);
+    let _worker = Running::member(dir.path(), "w1", "127.0.0.1:0", &["--join", &server.address, "--role", "worker"]);
+    assert!(server.kv(&["put", "/password", "sesame"]).status.success());
+    let program = "echo started; echo $$ $CAIRN_TASK_TOKEN $WORD >> starts; exec sleep 1000";
+    serve(&server, dir.path(), &format!("command = ['sh', '-c', '{program}']\nenv = {{ WORD = '{{key:/password}}' }}"));
+    let crash_and_await_start = |count: usize| {
+        let starts = || lines(&dir.path().join("starts"));
+        let before = starts().remove(count - 2);
+        kill("-KILL", before.split_once(' ').unwrap().0);
+        until("it runs again", || starts().len() == count);
+        [before, starts().remove(count - 1)].map(|line| line.split_once(' ').unwrap().1.to_owned())
+    };
+    let [first, second] = crash_and_await_start(2);
+    assert_ne!(first, second, "with a leader, the cluster starts a new attempt");
+
+    kill("-STOP", &server.child.id().to_string());
+    let [second, third] = crash_and_await_start(3);
+    assert!(second == third && third.ends_with(" sesame"), "{second}, {third}");
+    let data = dir.path().join("w1");
+    let local =
+        |more: &[&str]| text(&run(&[&["local-tasks", "--data-dir", data.to_str().unwrap()], more].concat()).stdout);
+    until("it is listed", || local(&[]).lines().any(|line| line.contains("s/0") && line.ends_with(" healthy")));
+    let log = local(&["--logs", "s/0"]);
+    assert!(
+        log.starts_with("started\ncairn: the program was killed by signal 9") && log.ends_with("\nstarted\n"),
+        "{log}"
+    );
+
+    kill("-CONT", &server.child.id().to_string());
+    until("it takes commands", || cairn(&server, &["task", "exec", "s/0", "--", "true"]).status.success());
+    assert!(cairn(&server, &["job", "stop", "s"]).status.success());
+    until("it has ended", || text(&cairn(&server, &["task", "list", "-o", "simple"]).stdout).is_empty());
+}
+
+#[test]
 fn a_removed_job_is_no_target_of_a_rollback() {
     let dir = tempfile::tempdir().unwrap();
     let node = alone(dir.path());

@@ -96,10 +96,17 @@ impl Watchdog {
             let news = seen.values().filter(|attempt| reported.get(&attempt.token) != Some(*attempt));
             let attempts: Vec<_> = news.take(limit!(HEALTH_CHANGES_MAX)).cloned().collect();
             if !attempts.is_empty() || clock.now() >= next_report {
-                next_report = clock.now() + WORKER_RENEWAL;
+                let sent = clock.now();
+                next_report = sent + WORKER_RENEWAL;
                 let report = ReportAway { worker: self.worker, life: self.life, attempts: attempts.clone() };
                 match client.execute_again(ClusterId(self.cluster), Kind::ReportAway(report)).await.map(answer) {
-                    Ok(Ok(_)) => reported.extend(attempts.into_iter().map(|attempt| (attempt.token, attempt))),
+                    Ok(Ok(_)) => {
+                        reported.extend(attempts.into_iter().map(|attempt| (attempt.token, attempt)));
+                        // The cluster is there, so it decides where a crashed instance runs next.
+                        for token in &self.tokens {
+                            launcher.confirm_crash(Token(*token), sent);
+                        }
+                    }
                     Ok(Err(Refusal::Rejected(_))) => return,
                     // A report that may still arrive would contradict what is known to be reported.
                     Ok(Err(Refusal::Failed(_))) | Err(_) => {

@@ -9,13 +9,15 @@ use cairn_model::ids::{Address, Index, NodeId};
 use cairn_model::io::{Channel, Io};
 use cairn_model::limits::WATCH_PAUSE;
 use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::service::Restart;
+use cairn_model::proto::v1::task::LocalRestart;
 use cairn_model::proto::v1::{self, TaskPhase, reply};
 use cairn_model::rules::auth::ROOT;
 use cairn_state::command::Checked;
 use cairn_state::feed::Subscription;
 use cairn_state::kv::Store;
 use cairn_state::table::View;
-use cairn_state::{command, credential, member, network, secret, task, template, volume, worker};
+use cairn_state::{command, credential, job, member, network, secret, task, template, volume, worker};
 use cairn_worker::{Desired, Look, Refusal};
 use futures_util::future::BoxFuture;
 
@@ -166,6 +168,7 @@ pub fn supply(head: &v1::Head, rows: &View, keyring: &Keyring, task: &mut v1::Ta
     if task.phase() == TaskPhase::Assigned {
         secret::supply(&Store::of(head, rows), &open, task)?;
         credential::supply(head, rows, task)?;
+        task.local_restart = local_restart(rows, task)?.into();
     }
     template::supply(&Store::of(head, rows), &open, task)?;
     if task.options.as_ref().is_some_and(|options| options.proxy.is_some())
@@ -174,6 +177,21 @@ pub fn supply(head: &v1::Head, rows: &View, keyring: &Keyring, task: &mut v1::Ta
         keyring.proxy_inputs.add_to(inputs, head, rows, keyring)?;
     }
     Ok(())
+}
+
+/// Which exits of a task its worker may restart without the cluster. An `exclusive` instance depends on its worker's lease,
+/// and a VM that has powered off is meant to stay off.
+fn local_restart(rows: &View, task: &v1::Task) -> Result<LocalRestart, Fault> {
+    let is_eligible = task.options.as_ref().is_some_and(|options| options.lasts && options.guest.is_none());
+    if !is_eligible || task.instance.is_none() {
+        return Ok(LocalRestart::Never);
+    }
+    let Some(row) = job::find(rows, &task.job)? else { return Ok(LocalRestart::Never) };
+    Ok(match job::spec(rows, &row)?.service.map(|service| service.restart()) {
+        Some(Restart::Always) => LocalRestart::Always,
+        Some(Restart::OnFailure) => LocalRestart::OnFailure,
+        Some(Restart::Never) | None => LocalRestart::Never,
+    })
 }
 
 /// Reads a worker's desired state from a view, without opening secrets.

@@ -53,6 +53,8 @@ pub(crate) struct Observed {
     pub(crate) templates: BTreeMap<Token, TemplateStatus>,
     /// Of the attempts that run restic.
     pub(crate) backups: BTreeMap<Token, BackupReport>,
+    /// An instance's program has exited, and its attempt [waits for a confirmation](crate::supervisor::restart).
+    pub(crate) has_crash: bool,
     /// The blobs that attempts wait for.
     pub(crate) lacking: BTreeMap<Token, Vec<File>>,
     /// The preparation progress of attempts that have all their blobs.
@@ -65,6 +67,8 @@ pub(crate) struct Goal {
     /// The end of the worker's lease. Without one, no attempt is started or extended.
     pub(crate) deadline: Option<Monotonic>,
     pub(crate) may_begin: bool,
+    /// The cluster was reachable at this time, or later.
+    pub(crate) reached_at: Monotonic,
     /// Why blobs could not be downloaded, by hash.
     pub(crate) unfetched: BTreeMap<String, String>,
 }
@@ -232,6 +236,13 @@ impl Executor {
         now.retain(|found| tokens.contains(&found.token));
         for exit in now.iter_mut().filter_map(|found| found.exit.as_mut()) {
             exit.message = cut(&exit.message);
+        }
+        for found in now.iter_mut().filter(|found| found.health.is_some()) {
+            if self.launcher.confirm_crash(found.token, goal.reached_at) {
+                // The cluster is about to hear of the exit, so a report of its health would only be noise.
+                found.health = None;
+                observed.has_crash = true;
+            }
         }
         now.extend(self.not_started.values().cloned());
         // This follows the listing, so the report of an attempt that has ended is its last.

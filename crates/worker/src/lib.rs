@@ -224,6 +224,8 @@ struct Shared {
     lease: Mutex<Option<Lease>>,
     /// When the last complete round over the attempts took place.
     looked: Mutex<Option<Monotonic>>,
+    /// When the last successful check of the cluster after a crash began.
+    reached_at: Mutex<Monotonic>,
     draining: AtomicBool,
     /// The worker was removed from the cluster.
     removed: AtomicBool,
@@ -293,6 +295,7 @@ impl Worker {
             hands,
             lease,
             looked,
+            reached_at: Mutex::default(),
             draining,
             removed,
             hastened,
@@ -442,6 +445,10 @@ impl Shared {
 
     fn lease(&self) -> std::sync::MutexGuard<'_, Option<Lease>> {
         self.lease.lock().expect("no code panics while it holds the lease")
+    }
+
+    fn reached_at(&self) -> std::sync::MutexGuard<'_, Monotonic> {
+        self.reached_at.lock().expect("no code panics while it holds the time")
     }
 
     fn downloads(&self) -> std::sync::MutexGuard<'_, Downloads> {

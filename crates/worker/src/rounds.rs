@@ -36,6 +36,8 @@ pub(crate) struct Round {
     backups: BTreeMap<Token, BackupReport>,
     /// Some attempt waits for its files.
     is_preparing: bool,
+    /// Some instance has crashed, and its attempt has not ended yet.
+    has_crash: bool,
     /// The preparation progress that the state does not have yet.
     progress: Vec<FilesProgress>,
 }
@@ -65,6 +67,9 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             }
             Err(fault) => return shared.io.spawn.fail_stop(fault),
         };
+        if round.has_crash && shared.check_cluster().await {
+            let _ = shared.round().await;
+        }
         if clock.now() >= health_told + HEALTH_PERIOD && shared.report_health(&round, &mut causes).await {
             health_told = clock.now();
         }
@@ -135,6 +140,7 @@ impl Shared {
             let interface = network::interface(task).cloned();
             let mut request = LaunchRequest::new(launch, options, placement, task.inputs.clone(), interface);
             request.more_volumes = task.more_borrowed.iter().map(|borrowed| borrowed.volume.clone()).collect();
+            request.local_restart = task.local_restart();
             let begun = task.phase() == TaskPhase::Running;
             let (stop, only_prepares) = (self.stop_reason(task), task.prepares_on > 0);
             let kills =
@@ -144,12 +150,13 @@ impl Shared {
         });
         let (reply, found) = oneshot::channel();
         let unfetched = self.downloads().failures();
-        let job =
-            Job::Round { goal: Goal { wanted: wanted.collect(), deadline, may_begin: look.live, unfetched }, reply };
+        let reached_at = *self.reached_at();
+        let goal = Goal { wanted: wanted.collect(), deadline, may_begin: look.live, reached_at, unfetched };
+        let job = Job::Round { goal, reply };
         if self.hands.0.send(job).await.is_err() {
             return Ok(Round::default());
         }
-        let Ok(Observed { attempts, templates, backups, lacking, mut progress }) = found.await else {
+        let Ok(Observed { attempts, templates, backups, has_crash, lacking, mut progress }) = found.await else {
             return Ok(Round::default());
         };
         if let Some(store) = &self.files {
@@ -169,8 +176,19 @@ impl Shared {
             templates,
             backups,
             is_preparing: !progress.is_empty(),
+            has_crash,
             progress: tasks.iter().filter_map(news).take(limit!(HEALTH_CHANGES_MAX)).collect(),
         })
+    }
+
+    /// Finds out whether the cluster has a leader that this worker can reach, and records that for the next round.
+    async fn check_cluster(&self) -> bool {
+        let asked_at = self.io.clock.now();
+        let is_reached = self.io.clock.timeout(WORKER_RENEWAL, self.desired.up_to_date()).await == Ok(Ok(()));
+        if is_reached {
+            *self.reached_at() = asked_at;
+        }
+        is_reached
     }
 
     /// Reports the health, templates and progress that differ from the state's, in one command. True if there were any.

@@ -4,6 +4,8 @@ mod backups;
 mod config;
 pub(super) mod credentials;
 mod joining;
+#[cfg(target_os = "linux")]
+pub(super) mod local;
 mod objects;
 #[cfg(test)]
 mod reference;

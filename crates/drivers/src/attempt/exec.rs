@@ -25,6 +25,8 @@ fn short_path(dir: &File) -> PathBuf {
 }
 
 pub(crate) fn listen(dir: &Path) -> io::Result<UnixListener> {
+    // It is left over if the program is restarted.
+    let _ = std::fs::remove_file(dir.join(SOCKET));
     UnixListener::bind(short_path(&File::open(dir)?))
 }
 

@@ -6,6 +6,7 @@
 //! Files that change while the program runs have a fixed length and are overwritten in place, which needs no free space.
 
 pub(crate) mod capture;
+pub(crate) mod crash;
 pub(crate) mod exec;
 pub(crate) mod files;
 pub(crate) mod health;
@@ -125,6 +126,9 @@ pub(crate) struct LaunchFile {
     pub(crate) serves_captures: bool,
     #[serde(default)]
     pub(crate) proxy: Option<crate::shim::proxy::Sockets>,
+    /// The number of a [`LocalRestart`](cairn_model::proto::v1::task::LocalRestart).
+    #[serde(default)]
+    pub(crate) local_restart: i32,
 }
 
 /// A directory beside the volumes for a capture or a download. The shim locks it, and the node removes it afterwards.

@@ -51,9 +51,14 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
+    /// Continues after the output that the attempt already has.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
-        let file = File::create(dir.join(format!("{LOG_PREFIX}0")))?;
-        Ok(Self { dir: dir.to_owned(), file, start: 0, len: 0, times: 0, second: 0, lost: None, errors: Vec::new() })
+        let start = segments(dir)?.pop().unwrap_or(0);
+        let file =
+            File::options().write(true).create(true).truncate(false).open(dir.join(format!("{LOG_PREFIX}{start}")))?;
+        let len = file.metadata()?.len();
+        let times = fs::metadata(dir.join(format!("{TIME_PREFIX}{start}"))).map_or(0, |times| times.len() / 8);
+        Ok(Self { dir: dir.to_owned(), file, start, len, times, second: 0, lost: None, errors: Vec::new() })
     }
 
     /// Appends a record. A failure does not stop the program; the exit reports it.

@@ -326,6 +326,7 @@ impl Shims {
             is_sandboxed: driver.is_sandboxed(),
             staging: self.staging(request),
             proxy: crate::shim::proxy::Sockets::of(request),
+            local_restart: request.local_restart.into(),
             serves_captures: !launch.volume.is_empty() && options.capture.is_none(),
         };
         if launch.limits.is_some() && file.bounds.is_none() {
@@ -597,6 +598,16 @@ impl Launcher for Shims {
             authority.follow(all.iter().filter(|found| found.exit.is_none()).map(|found| self.dir_of(found.token)));
         }
         Ok(all)
+    }
+
+    fn confirm_crash(&self, token: Token, reached_at: Monotonic) -> bool {
+        let dir = self.dir_of(token);
+        let Some(exited_at) = attempt::crash::read(&dir) else { return false };
+        if exited_at <= reached_at {
+            // If the shim has come first, the program runs again.
+            let _ = attempt::crash::settle(&dir);
+        }
+        true
     }
 
     fn exited(&self) -> BoxFuture<'_, ()> {

@@ -8,11 +8,15 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::Path;
 
-use crate::attempt::{ArtifactSource, SCRATCH, WORK};
+use crate::attempt::{ArtifactSource, SCRATCH, WORK, crash};
 use crate::driver::Attempt;
 use crate::storage::blobs::verify;
 
 pub(super) fn place_all(attempt: &Attempt) -> Result<(), String> {
+    // A restarted program finds its working directory as it has left it.
+    if crash::restarts(&attempt.dir) > 0 {
+        return Ok(());
+    }
     attempt.launch.artifacts.iter().try_for_each(|artifact| {
         place(&attempt.dir, artifact).map_err(|error| format!("copy the artifact {}: {error}", artifact.name))
     })

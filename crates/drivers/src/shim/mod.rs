@@ -18,6 +18,7 @@ mod probe;
 mod program;
 pub(crate) mod proxy;
 mod reap;
+mod restart;
 mod surroundings;
 mod vm;
 
@@ -71,13 +72,15 @@ pub fn run(dir: &Path) -> i32 {
             return 1;
         }
     };
+    let began = SystemClock.now();
     let exit = supervise(&attempt, &locked).unwrap_or_else(|error| {
         reap::kill_all();
         Exit { reason: Reason::Lost.into(), message: error.to_string(), ..Exit::default() }
     });
+    // After an error the attempt ends with its exit, and the restart is left to the cluster.
+    let _ = restart::unless_confirmed(&attempt, &locked, &exit, SystemClock.now().since(began));
     let is_recorded = locked.exists() && attempt::write_exit(dir, &exit).is_ok();
-    // This wakes the worker. The write fails if its node is frozen or gone; the worker also polls.
-    let _ = nix::unistd::write(io::stdout(), b"\n");
+    wake_worker();
     // The worker does not wait for this, so the directory may have been replaced by now.
     if locked.exists() {
         [WORK, SCRATCH].into_iter().for_each(|name| drop(remove_all(&dir.join(name))));
@@ -157,6 +160,11 @@ fn supervise(attempt: &Attempt, locked: &LockedDir) -> io::Result<Exit> {
             },
         };
     }
+}
+
+/// The write fails if the node is frozen or gone; the worker also polls.
+fn wake_worker() {
+    let _ = nix::unistd::write(io::stdout(), b"\n");
 }
 
 /// What must not appear in the messages about this attempt.

@@ -11,6 +11,7 @@ use super::{Blobs, Overlay, Volumes};
 use crate::ids::{TaskId, Token};
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::health_check::Way;
+use crate::proto::v1::task::LocalRestart;
 use crate::proto::v1::volume_order::Verb;
 use crate::proto::v1::{
     BackupReport, ExecInput, ExecOutput, Exit, File, Guest, HealthCheck, Interface, Limits, OrderResult, Placement,
@@ -79,6 +80,8 @@ pub struct LaunchRequest {
     pub interface: Option<Interface>,
     /// The name of the volume for each of the options' `more_volumes`.
     pub more_volumes: Vec<String>,
+    /// After which exits the program is started again, unless [`Launcher::confirm_crash`] comes first.
+    pub local_restart: LocalRestart,
 }
 
 impl LaunchRequest {
@@ -90,7 +93,15 @@ impl LaunchRequest {
         inputs: Option<TemplateInputs>,
         interface: Option<Interface>,
     ) -> Self {
-        Self { launch, options, placement, inputs, interface, more_volumes: Vec::new() }
+        Self {
+            launch,
+            options,
+            placement,
+            inputs,
+            interface,
+            more_volumes: Vec::new(),
+            local_restart: LocalRestart::Never,
+        }
     }
 }
 
@@ -137,7 +148,15 @@ impl FirstRendering {
 impl From<Launch> for LaunchRequest {
     fn from(launch: Launch) -> Self {
         let options = TaskOptions { guest: launch.guest.clone(), ..TaskOptions::default() };
-        Self { options, launch, placement: None, inputs: None, interface: None, more_volumes: Vec::new() }
+        Self {
+            options,
+            launch,
+            placement: None,
+            inputs: None,
+            interface: None,
+            more_volumes: Vec::new(),
+            local_restart: LocalRestart::Never,
+        }
     }
 }
 
@@ -449,6 +468,12 @@ pub trait Launcher: Send + Sync + 'static {
     /// # Errors
     /// An I/O error.
     fn list(&self) -> io::Result<Vec<Found>>;
+
+    /// Returns whether an attempt's program has exited, and waits for a [local restart](LaunchRequest::local_restart). If
+    /// the cluster was still reachable after that exit, at `reached_at`, the attempt ends instead.
+    fn confirm_crash(&self, _token: Token, _reached_at: Monotonic) -> bool {
+        false
+    }
 
     /// Resolves when an attempt may have ended since the last such call resolved. It only shortens the worker's wait
     /// for its next [`Self::list`], so it need not resolve at all.

@@ -17,6 +17,8 @@
 //!    [`Effect::Kill`], on which "at most one live attempt" rests.
 
 pub mod health;
+#[doc(hidden)]
+pub mod restart;
 #[cfg(test)]
 mod tests;
 pub mod vm;
