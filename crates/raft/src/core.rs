@@ -354,8 +354,12 @@ impl Core {
             self.maybe_end_probe(&message);
         }
         let committed = self.committed();
-        // The remaining errors are for messages from removed members, and can be ignored.
-        let _ = self.raw.step(message);
+        if kind == MessageType::MsgHeartbeatResponse && self.leads() && term == self.raw.raft.term {
+            self.step_heartbeat_answer(message);
+        } else {
+            // The remaining errors are for messages from removed members, and can be ignored.
+            let _ = self.raw.step(message);
+        }
         if kind == MessageType::MsgAppend {
             self.drop_repeated_acknowledgement(self.committed() > committed);
         }

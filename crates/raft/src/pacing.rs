@@ -5,7 +5,7 @@
 //!
 //! 1. **A window** bounds the uncommitted bytes to about what the links have lately committed in [`DELAY_TARGET`]. One
 //!    command may exceed it.
-//! 2. **A rest** follows a large entry that was slow to commit. Holders of leases renew meanwhile, and slower followers
+//! 2. **A rest** follows a large command that was slow to commit. Holders of leases renew meanwhile, and slower followers
 //!    catch up. Only large commands wait for it.
 //! 3. **A head start** for a quorum: if all followers share the leader's uplink, a huge entry commits sooner when the others
 //!    get it later. They wait until it is committed, but not for long, because one of the quorum may be the slow one.
@@ -21,9 +21,9 @@ use raft::eraftpb::{Message, MessageType};
 
 use crate::transport;
 
-/// How long a full window takes to commit.
+/// How long a full window takes to commit, unless latency alone takes more than half of that.
 const DELAY_TARGET: Duration = Duration::from_millis(300);
-/// A large entry that takes longer to commit is followed by a rest of the same length.
+/// A large command that takes longer to commit is followed by a rest of the same length.
 const SLOW_COMMIT: Duration = Duration::from_millis(500);
 const REST_MAX: Duration = WORKER_LEASE;
 /// Only a single command makes a message larger than this.
@@ -36,6 +36,7 @@ struct Appended {
     index: Index,
     at: Monotonic,
     bytes: usize,
+    has_large_command: bool,
     /// The uncommitted bytes at that time, with its own.
     in_flight: usize,
 }
@@ -55,6 +56,8 @@ pub(crate) struct Pacing {
     appended: VecDeque<Appended>,
     in_flight: usize,
     window: usize,
+    /// The shortest time that a commit has taken with little in flight.
+    latency: Option<Duration>,
     rests_until: Monotonic,
     delayed: BTreeMap<NodeId, Delayed>,
 }
@@ -67,9 +70,12 @@ impl Pacing {
         !is_resting && self.in_flight + admitted < self.window.max(limit!(PACING_WINDOW_MIN))
     }
 
-    pub(crate) fn on_appended(&mut self, index: Index, bytes: usize, now: Monotonic) {
+    /// An entry was appended, whose largest command has `largest` of its `bytes`.
+    pub(crate) fn on_appended(&mut self, index: Index, bytes: usize, largest: usize, now: Monotonic) {
         self.in_flight += bytes;
-        self.appended.push_back(Appended { index, at: now, bytes, in_flight: self.in_flight });
+        // If batches of small commands caused rests, a steady load of those would keep large ones out for ever.
+        let has_large_command = largest > PACING_WINDOW_MIN;
+        self.appended.push_back(Appended { index, at: now, bytes, has_large_command, in_flight: self.in_flight });
     }
 
     /// Measures the entries that have been committed, and returns the messages whose delay has ended.
@@ -80,15 +86,21 @@ impl Pacing {
         while let Some(entry) = self.appended.pop_front_if(|entry| entry.index <= status.commit) {
             self.in_flight -= entry.bytes;
             let took = now.since(entry.at);
+            if entry.in_flight <= PACING_WINDOW_MIN {
+                self.latency = Some(self.latency.map_or(took, |latency| latency.min(took)));
+            }
+            let target = DELAY_TARGET.max(2 * self.latency.unwrap_or_default());
             // The window at most doubles, because a burst says little about a link.
-            self.window = (entry.in_flight as f64 * DELAY_TARGET.div_duration_f64(took.max(DELAY_TARGET / 2))) as usize;
-            if entry.bytes > PACING_WINDOW_MIN && took > SLOW_COMMIT {
+            self.window = (entry.in_flight as f64 * target.div_duration_f64(took.max(target / 2))) as usize;
+            if entry.has_large_command && took > SLOW_COMMIT.max(target) {
                 self.rests_until = now + took.min(REST_MAX);
             }
         }
-        let is_over =
-            |it: &Delayed| it.index <= status.commit || it.until <= now || it.messages.len() >= PEER_QUEUE_MAX / 2;
-        self.delayed.extract_if(.., |_, it| is_over(it)).flat_map(|(_, it)| it.messages).collect()
+        let is_over = |to: &NodeId, it: &mut Delayed| {
+            let is_full = it.messages.len() >= PEER_QUEUE_MAX / 2;
+            it.index <= status.commit || it.until <= now || is_full || !is_spare(*to, status)
+        };
+        self.delayed.extract_if(.., is_over).flat_map(|(_, it)| it.messages).collect()
     }
 
     /// Returns a message if it may leave now, and keeps it otherwise. `status` must not be newer than the message.
@@ -163,12 +175,12 @@ mod tests {
     #[test]
     fn the_window_doubles_on_a_fast_link_and_shrinks_on_a_slow_one() {
         let mut pacing = Pacing::default();
-        pacing.on_appended(Index(1), MB, at(0));
+        pacing.on_appended(Index(1), MB, MB, at(0));
         assert!(!pacing.admits(1, 0, at(0)));
         pacing.on_status(&leader(1), at(5));
         assert!(pacing.admits(MB, MB, at(5)) && !pacing.admits(1, 2 * MB, at(5)));
 
-        pacing.on_appended(Index(2), MB, at(1_000));
+        pacing.on_appended(Index(2), MB, MB, at(1_000));
         pacing.on_status(&leader(2), at(3_000));
         assert!(pacing.admits(1, 140_000, at(3_000)) && !pacing.admits(1, 160_000, at(3_000)));
     }
@@ -176,10 +188,24 @@ mod tests {
     #[test]
     fn only_large_commands_rest_after_a_slow_commit() {
         let mut pacing = Pacing::default();
-        pacing.on_appended(Index(1), MB, at(0));
+        pacing.on_appended(Index(1), MB, MB, at(0));
         pacing.on_status(&leader(1), at(2_000));
         assert!(pacing.admits(1_000, 0, at(2_000)));
         assert!(!pacing.admits(MB, 0, at(3_999)) && pacing.admits(MB, 0, at(4_000)));
+
+        pacing.on_appended(Index(2), MB, 1_000, at(4_000));
+        pacing.on_status(&leader(2), at(6_000));
+        assert!(pacing.admits(MB, 0, at(6_000)), "a batch of small commands caused a rest");
+    }
+
+    #[test]
+    fn latency_alone_does_not_shrink_the_window() {
+        let mut pacing = Pacing::default();
+        for (index, bytes) in [(1, 100), (2, MB)] {
+            pacing.on_appended(Index(index), bytes, bytes, at(index * 1_000));
+            pacing.on_status(&leader(index), at(index * 1_000 + 600));
+        }
+        assert!(pacing.admits(MB, MB, at(2_600)));
     }
 
     #[test]
@@ -199,5 +225,9 @@ mod tests {
     fn no_follower_waits_if_the_quorum_needs_it() {
         let status = Status { active: vec![NodeId(2)], ..leader(1) };
         assert!(Pacing::default().pass(append(2, 2, 4 * MB), &status, at(0)).is_some());
+
+        let mut pacing = Pacing::default();
+        assert!(pacing.pass(append(2, 2, 4 * MB), &leader(1), at(0)).is_none());
+        assert_eq!(pacing.on_status(&status, at(1)).len(), 1);
     }
 }

@@ -4,7 +4,7 @@
 //! votes do not wait behind megabytes in a socket's buffer.
 //!
 //! Raft tolerates message loss. Messages queued for a broken stream are dropped, because newer ones supersede them by
-//! the time the peer is back. Every loss is reported to Raft as an unreachable peer.
+//! the time the peer is back. A loss of entries is reported to Raft as an unreachable peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -272,7 +272,7 @@ impl Transport {
 
     /// Whether the last [`News::Unreachable`] of a peer was for a refused connection.
     pub(crate) fn is_refused(&self, id: NodeId) -> bool {
-        self.links.get(&id).is_some_and(|link| link.control.is_refused.load(Relaxed))
+        self.links.get(&id).is_some_and(|link| link.entries.is_refused.load(Relaxed))
     }
 
     /// Queues a message; false if it was dropped, because the peer is unknown or its queue is full.
@@ -347,8 +347,11 @@ async fn run_stream(
             }
         }
         traffic.send_errors.inc();
-        // If the queue is full, this report is redundant.
-        let _ = news.try_send(News::Unreachable(hello.to));
+        // The report makes a leader send its entries again, which only their own loss needs.
+        if *content == Content::Entries {
+            // If the queue is full, this report is redundant.
+            let _ = news.try_send(News::Unreachable(hello.to));
+        }
         if io.clock.now().since(opened) > STREAM_WORKED_AFTER {
             backoff.reset();
         }

@@ -3,10 +3,12 @@
 //! A leader that is unsure of a follower's log probes it, and raft-rs repeats the probe with all its entries at each answer
 //! to a heartbeat. Heartbeats overtake entries, so a large probe would be sent ten times a second. It therefore goes without
 //! its entries, and they follow once the follower has accepted it.
+//!
+//! For the same reason, an answer to a heartbeat must not make room in a follower's full window of appends.
 
 use cairn_model::ids::NodeId;
 use raft::eraftpb::{Message, MessageType};
-use raft::{ProgressState, StateRole};
+use raft::{Progress, ProgressState, StateRole};
 
 use super::Core;
 use crate::transport;
@@ -32,6 +34,38 @@ impl Core {
         if self.raw.raft.prs().get(message.to).is_some_and(|progress| progress.state == ProgressState::Probe) {
             sometimes!("a probe went without its large entries");
             message.entries.clear();
+        }
+    }
+
+    /// As leader: steps a follower's answer to a heartbeat. If the follower's window is full, raft-rs would take an append
+    /// for lost and send a further one, so that the queue of a slow follower would grow without end. An empty append finds
+    /// a loss as well.
+    pub(super) fn step_heartbeat_answer(&mut self, answer: Message) {
+        let raft = &mut self.raw.raft;
+        let mut empty = Message { from: raft.id, to: answer.from, term: raft.term, ..Message::default() };
+        empty.set_msg_type(MessageType::MsgAppend);
+        empty.commit = raft.raft_log.committed;
+        let is_full =
+            |it: &&Progress| it.state == ProgressState::Replicate && it.ins.full() && it.pending_request_snapshot == 0;
+        let last_sent = raft.prs().get(answer.from).filter(is_full).map(|progress| progress.next_idx - 1);
+        // If that entry is compacted, raft-rs goes on to a snapshot.
+        let position = last_sent.and_then(|index| Some((index, raft.raft_log.term(index).ok()?)));
+        let Some((index @ 1.., log_term @ 1..)) = position else {
+            let _ = self.raw.step(answer);
+            return;
+        };
+        (empty.index, empty.log_term) = (index, log_term);
+
+        // raft-rs sends nothing to a follower in this state, but still counts its answer for reads and for its quorum.
+        self.set_progress_state(empty.to, ProgressState::Snapshot);
+        let _ = self.raw.step(answer);
+        self.set_progress_state(empty.to, ProgressState::Replicate);
+        self.raw.raft.msgs.push(empty);
+    }
+
+    fn set_progress_state(&mut self, follower: u64, state: ProgressState) {
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(follower) {
+            progress.state = state;
         }
     }
 

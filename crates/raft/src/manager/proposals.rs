@@ -77,9 +77,10 @@ impl Manager {
                 commands.push(command);
                 replies.push((reply, held));
             }
+            let largest = commands.iter().map(|command| command.len()).max().unwrap_or(0);
             match self.core.propose(stamp, commands) {
                 Ok((index, term)) => {
-                    self.pacing.on_appended(index, bytes, self.io.clock.now());
+                    self.pacing.on_appended(index, bytes, largest, self.io.clock.now());
                     self.waiters.insert(index, (term, Waiter::Commands(replies)));
                 }
                 Err(refused) => {
