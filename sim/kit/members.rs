@@ -186,7 +186,7 @@ mod tests {
             sim.sleep(Duration::from_secs(10)).await;
             let overview = sim.run(|client| async move {
                 let put = client.put("key", "value", None).await.err().map(|error| error.to_string());
-                let command = client.executor::<Local>().propose(()).await.err().map(|error| error.to_string());
+                let command = client.executor::<Local>().propose(()).await.err().map(|error| format!("{error:?}"));
                 (client.overview(false).await.unwrap(), Vec::from_iter(put.into_iter().chain(command)))
             });
             let (overview, errors) = overview.await;

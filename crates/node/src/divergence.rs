@@ -43,8 +43,8 @@ fn differs_from(server: &Server) -> MutexGuard<'_, BTreeSet<NodeId>> {
 struct Answers {
     /// The number of voters for each index and digest that differs from this member's.
     differing: BTreeMap<(Index, u64), usize>,
-    /// The index of each answer that equals this member's.
-    agreeing: Vec<Index>,
+    /// The voters whose digest equals this member's, and at which index.
+    agreeing: BTreeMap<NodeId, Index>,
 }
 
 pub(crate) async fn watch(server: Arc<Server>) {
@@ -59,7 +59,7 @@ pub(crate) async fn watch(server: Arc<Server>) {
             let again = compare(&server, &voters, index).await;
             differing.extend(again.differing);
             // An agreement before that index says nothing about it.
-            agreeing.retain(|at| *at >= index);
+            agreeing = agreeing.into_iter().chain(again.agreeing).filter(|(_, at)| *at >= index).collect();
         }
 
         let is_majority = |count: usize| count > voters.len() / 2;
@@ -96,7 +96,7 @@ async fn compare(server: &Server, voters: &[NodeId], index: Index) -> Answers {
         match server.reader.digests().up_to(theirs.0).filter(|own| own.0 == theirs.0) {
             Some(own) if own == theirs => {
                 differs_from(server).remove(&id);
-                answers.agreeing.push(theirs.0);
+                answers.agreeing.insert(id, theirs.0);
             }
             Some(_) => {
                 differs_from(server).insert(id);
