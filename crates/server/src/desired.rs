@@ -179,7 +179,7 @@ pub fn supply(head: &v1::Head, rows: &View, keyring: &Keyring, task: &mut v1::Ta
     Ok(())
 }
 
-/// Which exits of a task its worker may restart without the cluster. An `exclusive` instance depends on its worker's lease,
+/// Which exits of a task its worker may restart without the cluster. Only the cluster starts an `exclusive` instance,
 /// and a VM that has powered off is meant to stay off.
 fn local_restart(rows: &View, task: &v1::Task) -> Result<LocalRestart, Fault> {
     let is_eligible = task.options.as_ref().is_some_and(|options| options.lasts && options.guest.is_none());
@@ -187,10 +187,12 @@ fn local_restart(rows: &View, task: &v1::Task) -> Result<LocalRestart, Fault> {
         return Ok(LocalRestart::Never);
     }
     let Some(row) = job::find(rows, &task.job)? else { return Ok(LocalRestart::Never) };
-    Ok(match job::spec(rows, &row)?.service.map(|service| service.restart()) {
-        Some(Restart::Always) => LocalRestart::Always,
-        Some(Restart::OnFailure) => LocalRestart::OnFailure,
-        Some(Restart::Never) | None => LocalRestart::Never,
+    let Some(service) = job::spec(rows, &row)?.service else { return Ok(LocalRestart::Never) };
+    Ok(match service.restart() {
+        _ if service.exclusive => LocalRestart::Never,
+        Restart::Always => LocalRestart::Always,
+        Restart::OnFailure => LocalRestart::OnFailure,
+        Restart::Never => LocalRestart::Never,
     })
 }
 

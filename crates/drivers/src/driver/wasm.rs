@@ -62,6 +62,8 @@ fn add_temporary(shares: &mut Vec<Share>) -> io::Result<()> {
     let would_hide = fs::read_dir(root)?.flatten().any(|it| it.file_name().as_encoded_bytes().starts_with(b"tmp"));
     if at(Path::new(TEMPORARY)).is_none() && !would_hide {
         let (owner, from) = (fs::metadata(&work)?, work.join(".cairn-tmp"));
+        // It is left over if the program is restarted. This follows no link.
+        let _ = fs::remove_dir_all(&from);
         fs::create_dir(&from)?;
         lchown(&from, Some(owner.uid()), Some(owner.gid()))?;
         shares.push(Share { from, to: TEMPORARY.into(), is_host_path: false, is_writable: true });

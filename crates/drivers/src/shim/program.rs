@@ -51,8 +51,7 @@ impl Program {
             (None, Some(volume)) => Some(directories::open(attempt, volume)?),
             (None, None) => None,
         };
-        let unpacked = attempt.launch.artifacts.iter().filter(|it| it.is_directory).map(|it| &it.from);
-        let prepared = unpacked.chain(&attempt.launch.program).map(|it| InUse::new(it)).collect::<io::Result<_>>()?;
+        let prepared = hold_prepared(attempt)?;
         let cgroup = match attempt.launch.bounds {
             Some(bounds) => Some(Group::new(&name, bounds)?),
             None => Group::below_own(&name),
@@ -155,6 +154,12 @@ impl Program {
             warnings: warnings.into_iter().flatten().collect(),
         }
     }
+}
+
+/// Marks the attempt's unpacked image and artifacts as in use.
+pub(super) fn hold_prepared(attempt: &Attempt) -> io::Result<Vec<InUse>> {
+    let unpacked = attempt.launch.artifacts.iter().filter(|it| it.is_directory).map(|it| &it.from);
+    unpacked.chain(&attempt.launch.program).map(|it| InUse::new(it)).collect()
 }
 
 /// Whether the shim has received the signal that ended a process. It blocks such signals, so they stay pending.

@@ -11,14 +11,18 @@ use std::{fs, io};
 use cairn_model::io::Clock;
 use cairn_model::proto::v1::Exit;
 use cairn_model::proto::v1::task::LocalRestart;
+use cairn_sys::process::signals::is_pending;
 use cairn_sys::{SystemClock, own_binary};
 use cairn_worker::supervisor::POLL;
 use cairn_worker::supervisor::restart::{Next, Pause};
+use nix::sys::signal::Signal;
+use nix::unistd::Pid;
 
-use super::{LockedDir, wake_worker};
+use super::{LockedDir, program, reap, wake_worker};
 use crate::attempt::output::{STDERR, Writer};
 use crate::attempt::{SCRATCH, crash, health};
 use crate::driver::Attempt;
+use crate::storage::blobs::space;
 use crate::storage::removal::remove_all;
 
 /// Returns only if the attempt is to end with `exit`. Its program has run for `ran`.
@@ -30,6 +34,8 @@ pub(super) fn unless_confirmed(attempt: &Attempt, locked: &LockedDir, exit: &Exi
     if pause.next(&locked.read_orders(), false, exited_at) == Next::Finish {
         return Ok(());
     }
+    // These keep the image and the artifacts from being evicted during the pause.
+    let _prepared = program::hold_prepared(attempt)?;
     crash::announce(dir, exited_at)?;
     wake_worker();
     loop {
@@ -44,7 +50,17 @@ pub(super) fn unless_confirmed(attempt: &Attempt, locked: &LockedDir, exit: &Exi
         }
     }
     crash::settle(dir)?;
+    // A user may have started a command during the pause.
+    reap::kill_all();
 
+    // The machine may be shutting down.
+    if is_pending(Pid::this(), Signal::SIGTERM as i32) {
+        return Ok(());
+    }
+    // The disk guard may have killed the program, which would take a little more each time.
+    if attempt.launch.is_sandboxed && space(dir).is_ok_and(|(free, least)| free < least) {
+        return Ok(());
+    }
     // A start would create an empty volume in the place of one that is missing.
     if let Some(volume) = &attempt.launch.volume {
         fs::metadata(&volume.dir)?;
