@@ -22,6 +22,8 @@ CRASHES: dict[str, dict[str, str]] = tomllib.loads((ROOT / "fuzz/planted.toml").
 MESSAGE = "the planted crash"
 # A target that needs longer for its crash has a corpus that is too poor.
 SECONDS_MAX = 900
+# By default, an input that never ends is reported only after twenty minutes or more.
+COMMON_OPTIONS = ["-print_final_stats=1", "-timeout=60"]
 
 
 def plant(file: str, text: bytes) -> bytes:
@@ -61,7 +63,7 @@ def fuzz(program: Path, planted: str, *options: str) -> tuple[int, str]:
     with tempfile.TemporaryDirectory() as corpus:
         command = [str(program), corpus, f"-artifact_prefix={corpus if planted else WORK}/{program.name}-", *options]
         environment = os.environ | {"PLANTED": planted}
-        done = subprocess.run([*command, "-print_final_stats=1"], env=environment, capture_output=True)
+        done = subprocess.run([*command, *COMMON_OPTIONS], env=environment, capture_output=True)
     return done.returncode, done.stderr.decode(errors="replace")
 
 

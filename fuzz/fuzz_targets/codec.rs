@@ -24,8 +24,11 @@ fn voters() -> ConfState {
     conf_state
 }
 
+/// What the member has written to its disk.
+type Log = Vec<Entry>;
+
 /// A member of a three-voter cluster, whose log ends at index 10 in term 1.
-fn core() -> Core {
+fn member() -> (Core, Log) {
     let mut hard_state = HardState::default();
     (hard_state.term, hard_state.commit) = (1, 8);
     let entry = |index| {
@@ -45,14 +48,18 @@ fn core() -> Core {
         retention: Retention { entries: 4, bytes: 1 << 20, in_memory: 256 },
         flow: Flow::default(),
     };
-    Core::new(config, recovered, Index(8), voters(), Rng::from_seed([7; 32])).unwrap()
+    let log = recovered.entries.clone();
+    (Core::new(config, recovered, Index(8), voters(), Rng::from_seed([7; 32])).unwrap(), log)
 }
 
 /// Performs all pending effects at once. Returns false if the member must stop, which a committed entry can require.
-fn perform(core: &mut Core) -> bool {
+fn perform(core: &mut Core, log: &mut Log) -> bool {
     while let Ok(effects) = core.take_effects() {
         let Some(effects) = effects else { return true };
         if let Some(write) = effects.write {
+            let replaced_from = write.entries.first().map_or(u64::MAX, |entry| entry.index);
+            log.retain(|entry| write.snapshot.is_none() && entry.index < replaced_from);
+            log.extend(write.entries);
             core.on_persisted(write.number);
         }
         if let Some(index) = effects.install {
@@ -62,7 +69,9 @@ fn perform(core: &mut Core) -> bool {
             core.on_applied(entry.index);
         }
         for fetch in effects.fetch {
-            core.on_fetched(fetch, Vec::new());
+            let wanted = log.iter().filter(|entry| (fetch.low.0..fetch.high.0).contains(&entry.index));
+            let entries = wanted.cloned().collect();
+            core.on_fetched(fetch, entries);
         }
         if let Some(announced) = effects.stage {
             core.on_staged(&announced, true);
@@ -73,18 +82,18 @@ fn perform(core: &mut Core) -> bool {
 
 fuzz_target!(init: write_corpus(corpus), |input: &[u8]| {
     let parts = split(input);
-    let mut core = core();
+    let (mut core, mut log) = member();
     if parts[0].first().is_some_and(|byte| byte & 1 == 1) {
         // Win the election with fabricated votes, so that the fuzzer need not discover them.
         while core.status().term < Term(2) {
             core.tick();
-            perform(&mut core);
+            perform(&mut core, &mut log);
             let pre = vote(true, core.status().term.0 + 1);
             let _ = core.step(pre);
-            perform(&mut core);
+            perform(&mut core, &mut log);
         }
         let _ = core.step(vote(false, core.status().term.0));
-        perform(&mut core);
+        perform(&mut core, &mut log);
     }
     for (kind, bytes) in parts[1..].iter().take(32).filter_map(|part| part.split_first()) {
         match kind % 8 {
@@ -104,7 +113,7 @@ fuzz_target!(init: write_corpus(corpus), |input: &[u8]| {
                 }
             }
         }
-        if !perform(&mut core) {
+        if !perform(&mut core, &mut log) {
             return;
         }
     }

@@ -322,6 +322,8 @@ pub fn conf_state_bytes(state: &ConfState) -> Bytes {
 pub fn conf_state(bytes: &[u8]) -> Result<ConfState, CodecError> {
     let mut state = ConfState::default();
     state.merge_from_bytes(bytes).map_err(|error| bad("configuration", error))?;
+    // They would be encoded again in a random order, and equal configurations must be equal bytes.
+    state.unknown_fields = Default::default();
     Ok(state)
 }
 
@@ -417,6 +419,9 @@ mod tests {
         };
         assert_eq!(state(&[3, 1, 2], &[5, 4]), state(&[1, 2, 3], &[4, 5]));
         assert_ne!(state(&[1, 2], &[3]), state(&[1, 2, 3], &[]));
+
+        let with_unknown_fields = [&state(&[1], &[])[..], &[0x30, 10, 0x40, 3]].concat();
+        assert_eq!(conf_state_bytes(&conf_state(&with_unknown_fields).unwrap()), state(&[1], &[]));
     }
 
     #[test]
