@@ -53,7 +53,7 @@ impl Oracle for Durability {
     fn on_disk(&self, host: &Host, _: &Evidence<'_>, violations: &Violations) {
         let disk = host.disk.boot();
         // A failed read counts as damage.
-        let is_sound = host.disk.counts().rotten == 0 && host.disk.counts().failed == 0;
+        let is_sound = host.disk.counts().rotten == 0 && !host.disk.has_failed_read();
         for name in [SET_ASIDE, DAMAGED_LOG].into_iter().filter(|name| is_sound && disk.size(name).is_ok()) {
             violations.add("only a damaged file is replaced", format!("host {} has {name}", host.id));
         }

@@ -123,6 +123,7 @@ struct State {
     capacity: u64,
     /// The next operation of this kind fails.
     failing: Option<DiskOp>,
+    has_failed_read: bool,
     bytes_written: u64,
     /// `counts.failed` at the last mount.
     failed_before: u64,
@@ -356,6 +357,12 @@ impl SimDisk {
         self.state.lock().unwrap().counts
     }
 
+    /// Whether an injected error has ever hit a read.
+    #[doc(hidden)]
+    pub fn has_failed_read(&self) -> bool {
+        self.state.lock().unwrap().has_failed_read
+    }
+
     /// The bytes of all writes so far.
     pub fn bytes_written(&self) -> u64 {
         self.state.lock().unwrap().bytes_written
@@ -470,6 +477,7 @@ impl State {
         }
         self.failing = None;
         self.counts.failed += 1;
+        self.has_failed_read |= op == DiskOp::Read;
         lose(self);
         Err(io::Error::other(format!("{DISK_ERROR}: {op:?} of {name}")))
     }
