@@ -189,7 +189,7 @@ impl Worker {
             understands: cairn_worker::UNDERSTANDS,
             ..v1::RegisterWorker::default()
         };
-        for number in 1.. {
+        for number in 1..=u64::MAX {
             let (began, answered) = (Instant::now(), self.answered.notified());
             let kind = match self.epoch.load(Ordering::Relaxed) {
                 0 => Kind::RegisterWorker(register.clone()),

@@ -216,7 +216,7 @@ impl SimLauncher {
         let launch = &request.launch;
         let orders =
             Orders { is_listed: true, deadline: Some(deadline), stop: None, files: Some(files.signalled_hash) };
-        let first_borrowed = Some(&launch.volume).filter(|_| !request.options.volumes_of.is_empty());
+        let first_borrowed = if request.options.volumes_of.is_empty() { None } else { Some(&launch.volume) };
         let attempt = AttemptDir {
             launch: launch.clone(),
             orders,

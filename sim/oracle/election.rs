@@ -21,7 +21,7 @@ impl Oracle for Elections {
     fn on_message(&mut self, message: &Message, _: &mut dyn Disks, violations: &Violations) {
         let candidate = match message.get_msg_type() {
             MessageType::MsgRequestVote => Some(message.from),
-            MessageType::MsgRequestVoteResponse => Some(message.to).filter(|_| !message.reject),
+            MessageType::MsgRequestVoteResponse if !message.reject => Some(message.to),
             _ => None,
         };
         if let Some(candidate) = candidate.map(NodeId) {

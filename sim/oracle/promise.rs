@@ -96,7 +96,7 @@ impl Promised {
         }
         let candidate = match kind {
             MessageType::MsgRequestVote => Some(from),
-            MessageType::MsgRequestVoteResponse => Some(message.to).filter(|_| !message.reject),
+            MessageType::MsgRequestVoteResponse if !message.reject => Some(message.to),
             _ => None,
         };
         if let Some(candidate) = candidate.filter(|id| state.term == message.term && state.vote != *id) {

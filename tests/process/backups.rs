@@ -11,7 +11,7 @@ use super::running::{Running, run, text, until};
 fn a_server_keeps_its_newest_backups_and_reports_a_stale_one() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let key = age::x25519::Identity::generate();
+    let key = cairn_drivers::storage::encrypted::generate_identity();
     fs::write(path("key"), key.to_string().expose_secret()).unwrap();
     let options = format!(
         "--bootstrap --backup-every 1s --backup-keep 2 --backup-with-blobs --backup-dir {} --backup-encrypt-to {}",

@@ -19,7 +19,10 @@ use super::{fails, http};
 fn call(ca: &str, address: &str, shown: Option<[&str; 2]>, path: &str) -> Option<u16> {
     let mut trusted = rustls::RootCertStore::empty();
     trusted.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
-    let config = rustls::ClientConfig::builder().with_root_certificates(trusted);
+    let config = rustls::ClientConfig::builder_with_provider(cairn_sys::crypto_provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(trusted);
     let config = match shown {
         None => config.with_no_client_auth(),
         Some([certificate, key]) => {

@@ -668,7 +668,11 @@ fn http(address: &str, what: &str, headers: &str, body: &str) -> String {
 fn health_by_tls(ca: &str, address: &str, protocols: &[&str]) -> (Option<String>, String) {
     let mut trusted = rustls::RootCertStore::empty();
     trusted.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
-    let mut config = rustls::ClientConfig::builder().with_root_certificates(trusted).with_no_client_auth();
+    let mut config = rustls::ClientConfig::builder_with_provider(cairn_sys::crypto_provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(trusted)
+        .with_no_client_auth();
     config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
     let tls = rustls::ClientConnection::new(std::sync::Arc::new(config), "localhost".try_into().unwrap()).unwrap();
     let mut stream = rustls::StreamOwned::new(tls, TcpStream::connect(address).unwrap());

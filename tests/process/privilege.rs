@@ -207,7 +207,7 @@ fn secrets_stay_out_of_events_bundles_and_encrypted_backups() {
     let told = text(&told) + &root.does("events") + &root.does("task list --all -o json");
     assert!(told.contains("no login at pg://***") && !told.contains("made-up-password"), "{told}");
 
-    let identity = age::x25519::Identity::generate();
+    let identity = cairn_drivers::storage::encrypted::generate_identity();
     let (backup, key) = (cluster.path("backup"), cluster.path("key"));
     fs::write(&key, age::secrecy::ExposeSecret::expose_secret(&identity.to_string())).unwrap();
     root.does(&format!("snapshot save {backup} --encrypt-to {}", identity.to_public()));

@@ -343,7 +343,8 @@ impl Server {
     fn new(options: &str, privileges: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).unwrap();
-        let (variables, identity) = (dir.path().join("restic.env"), age::x25519::Identity::generate());
+        let (variables, identity) =
+            (dir.path().join("restic.env"), cairn_drivers::storage::encrypted::generate_identity());
         fs::write(&variables, "RESTIC_PASSWORD=sesame\n").unwrap();
         fs::set_permissions(&variables, fs::Permissions::from_mode(0o600)).unwrap();
         fs::write(dir.path().join("backup.key"), identity.to_string().expose_secret()).unwrap();

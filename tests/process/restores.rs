@@ -17,7 +17,7 @@ fn a_held_restore_keeps_a_newer_database_running_until_its_file_is_deployed() {
     site.write_ledger("artifacts = ['tool']");
     site.cairn(0, "job run db.toml --var release=16");
 
-    let key = age::x25519::Identity::generate();
+    let key = cairn_drivers::storage::encrypted::generate_identity();
     fs::write(path("key"), key.to_string().expose_secret()).unwrap();
     fs::write(path("restic.env"), "RESTIC_PASSWORD=sesame\n").unwrap();
     let repository = path("repositories/cluster");

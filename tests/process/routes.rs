@@ -16,7 +16,7 @@ fn write_service(site: &Site, name: &str, lines: &str) {
 fn routes_and_certificates_are_checked_before_anything_changes() {
     let dir = tempfile::tempdir().unwrap();
     let key = dir.path().join("sealing-key");
-    fs::write(&key, age::x25519::Identity::generate().to_string().expose_secret()).unwrap();
+    fs::write(&key, cairn_drivers::storage::encrypted::generate_identity().to_string().expose_secret()).unwrap();
     let site = Site::start(dir, &["--sealing-key", key.to_str().unwrap()]);
     let deploy = |status, name, route: &str, words| {
         write_service(&site, name, &format!("count = 0\nroute = {{ {route} }}"));

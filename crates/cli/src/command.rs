@@ -18,7 +18,7 @@ pub enum ClientCommand {
     #[command(after_help = "Examples:\n  \
         cairn run -- sh -c 'echo hello; sleep 1; echo bye'\n  \
         cairn run --cpu 500m --memory 256Mi --timeout 5m --retries 2 -- ./job.sh\n  \
-        cairn run --artifact job.py --image python:3.13 -- python job.py\n\n\
+        cairn run --artifact job.py --image python:3.15 -- python job.py\n\n\
         Exit status: that of the command, or 128 and the number of the signal that ended it. Others:\n  \
         2    invalid command line or file\n  124  the time limit was reached\n  \
         125  the command may have run: its worker or the cluster was lost\n  126  the command was not started\n  \

@@ -155,8 +155,7 @@ impl Reads {
 
     /// Handles a confirmed read index.
     pub fn on_confirmed(&mut self, core: &Core, context: &[u8], index: Index, now: Monotonic) {
-        let words: Vec<u64> =
-            context.chunks_exact(8).map(|b| u64::from_le_bytes(b.try_into().expect("chunks of 8"))).collect();
+        let words: Vec<u64> = context.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
         // Ignore responses meant for an earlier incarnation.
         sometimes!(words.get(1) != Some(&self.life.1.0), "an answer came to a question of an earlier life");
         if let [node, incarnation, number] = words[..]

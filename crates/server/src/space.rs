@@ -163,7 +163,7 @@ impl Server {
             return None;
         }
         headroom
-            .fetch_update(Relaxed, Relaxed, |left| (left >= 0).then(|| left - bytes.cast_signed() * AMPLIFICATION))
+            .try_update(Relaxed, Relaxed, |left| (left >= 0).then(|| left - bytes.cast_signed() * AMPLIFICATION))
             .ok()
             .map(|_| own)
     }

@@ -29,7 +29,7 @@ fn literals(code: &str) -> Vec<(String, String)> {
     let code = code.replace("\\\"", "\\x22");
     let parts: Vec<&str> = code.split('"').collect();
     let statement = |before: &str| before.rsplit([';', '{']).next().unwrap().to_owned();
-    parts.chunks_exact(2).map(|pair| (statement(pair[0]), pair[1].to_owned())).collect()
+    parts.as_chunks().0.iter().map(|&[before, text]| (statement(before), text.to_owned())).collect()
 }
 
 /// The literals of three or more words that may be stored.

@@ -21,7 +21,7 @@ use cairn_model::io::{Io, NoDisk, Rng};
 
 pub use self::clock::{SystemClock, wall_ms};
 pub use self::net::failure::ConnectionFailure;
-pub use self::net::tls::{Flaw, Tls};
+pub use self::net::tls::{Flaw, Tls, crypto_provider};
 #[doc(hidden)]
 pub use self::net::web::channel as web_channel;
 pub use self::net::{Sockets, route_to};

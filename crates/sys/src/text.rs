@@ -25,7 +25,7 @@ pub fn with_unix_line_ends(toml: &str) -> String {
 fn text_of(bytes: &[u8]) -> std::io::Result<String> {
     let invalid = |why: &str| std::io::Error::new(std::io::ErrorKind::InvalidData, why.to_owned());
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+        let units: Vec<u16> = bytes.as_chunks().0.iter().map(|pair| unit(*pair)).collect();
         String::from_utf16(&units).map_err(|_| invalid("invalid UTF-16 after a byte-order mark"))
     };
     match bytes {

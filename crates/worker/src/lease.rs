@@ -30,7 +30,7 @@ pub(crate) async fn keep(shared: Arc<Shared>) {
     let clock = shared.io.clock.clone();
     // A new cluster raises its format just after the first registration, and only then stores all of its fields.
     let mut soon = 5_u32;
-    for number in 1.. {
+    for number in 1..=u64::MAX {
         let next = clock.now() + if soon > 0 { WORKER_RENEWAL / 5 } else { WORKER_RENEWAL };
         match shared.renew(number).await {
             Ok(()) => {

@@ -138,7 +138,7 @@ impl Actor for Probe {
             (Act::Sleep(millis), _) => context.sleep(Duration::from_millis(millis)).await,
             (Act::Save(millis, deletes), Role::Virtual(token)) => {
                 context.sleep(Duration::from_millis(millis)).await;
-                self.save(token, Some(letter.id).filter(|_| !deletes), context).await?;
+                self.save(token, if deletes { None } else { Some(letter.id) }, context).await?;
             }
             (Act::After(millis), _) => {
                 let delay = Duration::from_millis(millis);

@@ -3,9 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use age::x25519::Recipient;
 use cairn_cli::units::{Amount, span};
-use cairn_drivers::storage::encrypted;
+use cairn_drivers::storage::encrypted::{self, Recipient};
 use cairn_drivers::storage::repository::Repository;
 use cairn_drivers::storage::restic::Interrupt;
 use cairn_drivers::storage::user_files::free_if_shared;

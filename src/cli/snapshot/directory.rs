@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use age::x25519::Recipient;
 use cairn_drivers::FreshDir;
+use cairn_drivers::storage::encrypted::Recipient;
 use cairn_drivers::storage::user_files;
 use cairn_model::error::{Context as _, Fault};
 use cairn_node::backups::Archive;

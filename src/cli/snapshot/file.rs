@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use age::x25519::Recipient;
 use cairn_cli::Failure;
 use cairn_cli::units::bytes_text;
-use cairn_drivers::storage::encrypted::{self, Encrypting};
+use cairn_drivers::storage::encrypted::{self, Encrypting, Recipient};
 use cairn_drivers::storage::user_files::{NewFile, free_if_shared};
 use cairn_model::error::{Context as _, Fault};
 use clap::Args;

@@ -10,9 +10,9 @@
 
 use std::path::{Path, PathBuf};
 
-use age::x25519::Recipient;
 use cairn_cli::Failure;
 use cairn_drivers::FreshDir;
+use cairn_drivers::storage::encrypted::Recipient;
 use cairn_drivers::storage::repository::{self, Repository};
 use cairn_drivers::storage::restic::{Interrupt, Program};
 use cairn_drivers::storage::user_files::{self, NewFile};

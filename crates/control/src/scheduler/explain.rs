@@ -80,7 +80,9 @@ fn group_waits_for(rows: &View, scene: &Scene<'_>, task: &Task, fits: bool) -> R
     task::each_pending(rows, |other| {
         let is_member = group_key(&other) == key;
         waiting += usize::from(is_member);
-        members.extend(Some(other).filter(|_| is_member && (size == 0 || waiting <= size)));
+        if is_member && (size == 0 || waiting <= size) {
+            members.push(other);
+        }
         Ok(())
     })?;
     if waiting < size {

@@ -2,10 +2,10 @@
 
 use cairn_model::limits::CERTIFICATE_BYTES_MAX;
 use cairn_model::proto::v1::CertificateFacts;
+use tokio_rustls::rustls::Error;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::CertifiedKey;
-use tokio_rustls::rustls::{Error, crypto};
 use x509_parser::extensions::GeneralName;
 
 /// No error quotes the bytes, which are a secret.
@@ -64,7 +64,7 @@ fn read(text: &str) -> Result<CertificateFacts, &'static str> {
     let issuers = chain.iter().skip(1).filter_map(|der| x509_parser::parse_x509_certificate(der).ok());
     let ends = issuers.map(|(_, issuer)| issuer.validity().not_after).filter(|end| *end > validity.not_before);
     let not_after = ends.fold(validity.not_after, Ord::min);
-    match CertifiedKey::from_der(chain, key, &crypto::ring::default_provider()) {
+    match CertifiedKey::from_der(chain, key, &cairn_sys::crypto_provider()) {
         Ok(_) => {}
         Err(Error::InconsistentKeys(_)) => return Err("the key is not that of its first certificate"),
         Err(_) => return Err("its key is none of RSA with 2048 to 4096 bits, P-256, P-384 and Ed25519"),

@@ -1,14 +1,12 @@
 //! Downloads over HTTP and HTTPS, with redirects and the usual proxy variables.
 
 use std::io::{self, Read};
-use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use cairn_model::limits::FILE_PIECE_BYTES;
 use cairn_sys::terminal::progress::Bar;
-use tokio_rustls::rustls::crypto;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::Held;
@@ -21,7 +19,7 @@ pub fn get(url: &str, bytes_max: u64) -> io::Result<Held> {
     let roots = rustls_native_certs::load_native_certs().certs;
     let roots: Vec<_> = roots.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
     let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(crypto::ring::default_provider()))
+        .unversioned_rustls_crypto_provider(cairn_sys::crypto_provider())
         .root_certs(RootCerts::new_with_certs(&roots));
     let config = ureq::Agent::config_builder()
         .tls_config(tls.build())

@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 
 use age::stream::StreamWriter;
-use age::x25519::{Identity, Recipient};
+use age::x25519::Identity;
 use age::{DecryptError, Decryptor, Encryptor};
 use cairn_sys::text::read_text;
 
@@ -12,6 +12,16 @@ use super::user_files::{NewFile, open};
 
 /// How every age file begins.
 const MAGIC: &[u8] = b"age-encryption.org/";
+
+/// A public key.
+#[expect(deprecated, reason = "X25519 is not post-quantum, but users' keys and earlier releases have it")]
+pub type Recipient = age::x25519::Recipient;
+
+/// Generates a private key.
+#[expect(deprecated, reason = "X25519 is not post-quantum, but users' keys and earlier releases have it")]
+pub fn generate_identity() -> Identity {
+    Identity::generate()
+}
 
 /// Parses a public key.
 pub fn recipient(text: &str) -> Result<Recipient, String> {

@@ -39,7 +39,7 @@ impl AgeKeys {
     /// One new key, which ends with this process.
     pub fn temporary() -> Self {
         let keys = Self::default();
-        keys.replace(vec![Identity::generate()]);
+        keys.replace(vec![super::encrypted::generate_identity()]);
         keys
     }
 
@@ -67,7 +67,7 @@ impl AgeKeys {
     /// # Errors
     /// An I/O error.
     pub fn create_file(path: &Path) -> io::Result<bool> {
-        let key = Identity::generate();
+        let key = super::encrypted::generate_identity();
         let path = std::path::absolute(path)?;
         let dir = path.parent().unwrap_or(&path);
         std::fs::create_dir_all(dir)?;

@@ -1,7 +1,7 @@
 //! Randomness: labelled streams from one seed, so that a new draw in one never shifts another.
 
 use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{RngCore, SeedableRng};
+use rand_chacha::rand_core::{Rng as _, SeedableRng};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A source of random streams. Clones produce the same streams.

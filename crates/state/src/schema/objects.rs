@@ -185,7 +185,7 @@ pub(crate) struct TopicRef<'a>(pub(crate) &'a [u8]);
 
 impl Encode for TopicRef<'_> {
     fn encode(&self, bytes: &mut KeyBytes, _: bool) {
-        bytes.extend_from_slice(self.0);
+        bytes.extend_from_slice_copy(self.0);
     }
 }
 

@@ -244,7 +244,7 @@ impl<'a> WorkflowVersion<'a> {
 /// The protocol takes the place of the zero byte after the name, so that keys from before format 7 have protocol 0.
 impl Encode for WorkflowVersion<'_> {
     fn encode(&self, bytes: &mut KeyBytes, is_last: bool) {
-        bytes.extend_from_slice(self.workflow.as_bytes());
+        bytes.extend_from_slice_copy(self.workflow.as_bytes());
         bytes.push(self.protocol.min(PROTOCOL) as u8);
         self.number.encode(bytes, is_last);
     }

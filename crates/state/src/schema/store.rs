@@ -92,7 +92,7 @@ impl Key for Position {
 
 impl Encode for Position {
     fn encode(&self, bytes: &mut KeyBytes, _: bool) {
-        bytes.extend_from_slice(&self.key());
+        bytes.extend_from_slice_copy(&self.key());
     }
 }
 

@@ -11,7 +11,7 @@ use cairn_model::ids::{LeaseId, NodeId, Seq, SessionId, TaskId};
 use smallvec::SmallVec;
 
 /// An encoded key. Most keys fit without an allocation.
-pub type KeyBytes = SmallVec<[u8; 64]>;
+pub type KeyBytes = SmallVec<u8, 64>;
 
 /// A key, or a field of one, that can be written.
 pub trait Encode {
@@ -113,7 +113,7 @@ macro_rules! fixed_size {
         impl Encode for $type {
             fn encode(&self, bytes: &mut KeyBytes, _: bool) {
                 let $value = *self;
-                bytes.extend_from_slice(&$to_bytes);
+                bytes.extend_from_slice_copy(&$to_bytes);
             }
         }
 
@@ -147,7 +147,7 @@ impl Key for &'static [u8] {
 
 impl Encode for &[u8] {
     fn encode(&self, bytes: &mut KeyBytes, is_last: bool) {
-        bytes.extend_from_slice(self);
+        bytes.extend_from_slice_copy(self);
         if !is_last {
             bytes.push(0);
         }

@@ -194,7 +194,7 @@ impl<'a, K: Key, V: Codec> Row<'a, K, V> {
     }
 
     pub(crate) fn slot(&self) -> Slot<V> {
-        Slot::new(self.kind.table, KeyBytes::from_slice(self.key))
+        Slot::new(self.kind.table, KeyBytes::from(self.key))
     }
 
     /// The stored key, for its size or a hash.

@@ -11,6 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier as _;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
@@ -22,6 +23,12 @@ use x509_parser::parse_x509_certificate;
 
 use super::expiry::{self, Expiry};
 use super::{CONNECT_TIMEOUT, root};
+
+/// The algorithms of TLS: those that the program has installed as its default, or those of ring.
+#[expect(deprecated, reason = "ring has no post-quantum algorithms, but builds much faster than aws-lc")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring::default_provider()))
+}
 
 /// How long a client may take to complete the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -110,7 +117,9 @@ impl Tls {
         let refused = |why: &dyn std::fmt::Display| Flaw::Refused(why.to_string());
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(settings.authorities.as_bytes()).flatten());
-        let verifier = WebPkiServerVerifier::builder(roots.into()).build().map_err(|why| refused(&why))?;
+        let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), crypto_provider())
+            .build()
+            .map_err(|why| refused(&why))?;
         let name = ServerName::try_from(host).map_err(|why| refused(&why))?;
         verifier
             .verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now())
@@ -155,7 +164,8 @@ fn verifier(authorities: &str) -> Result<Arc<dyn ClientCertVerifier>, String> {
     if roots.is_empty() {
         return Err("the client CA file has no certificate in PEM".into());
     }
-    let verifier = WebPkiClientVerifier::builder(roots.into()).allow_unauthenticated().build();
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(roots.into(), crypto_provider()).allow_unauthenticated().build();
     verifier.map_err(|error| error.to_string())
 }
 
@@ -186,9 +196,11 @@ impl Shown {
         }
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
             .map_err(|error| format!("the key is not a private key in PEM: {error}"))?;
+        let builder = ServerConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions();
+        let builder = builder.map_err(|error| error.to_string())?;
         let builder = match clients {
-            Some(clients) => ServerConfig::builder().with_client_cert_verifier(verifier(clients)?),
-            None => ServerConfig::builder().with_no_client_auth(),
+            Some(clients) => builder.with_client_cert_verifier(verifier(clients)?),
+            None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_single_cert(chain.clone(), key).map_err(|error| error.to_string())?;
         config.alpn_protocols = PROTOCOLS.map(Vec::from).into();

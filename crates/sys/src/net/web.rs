@@ -1,6 +1,6 @@
 //! Channels to HTTP servers outside the cluster, in HTTP/1.1 or HTTP/2, with or without TLS.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use cairn_model::io::{Channel, ChannelError};
@@ -10,7 +10,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
@@ -27,7 +27,7 @@ pub fn channel(url: &http::Uri, is_http1: bool, authorities: &str) -> Channel {
         let system = SYSTEM.get_or_init(|| rustls_native_certs::load_native_certs().certs).iter().cloned();
         roots.add_parsable_certificates(system.chain(CertificateDer::pem_slice_iter(authorities.as_bytes()).flatten()));
     }
-    let tls = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+    let tls = ClientConfig::builder_with_provider(crate::crypto_provider());
     let tls = tls.with_safe_default_protocol_versions().expect("ring has them").with_root_certificates(roots);
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);

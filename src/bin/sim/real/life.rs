@@ -252,7 +252,7 @@ impl Run {
     /// Keeps redrawing a progress line, if stderr is a terminal.
     async fn show_progress(&self) -> Infallible {
         if !std::io::stderr().is_terminal() {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
         loop {
             let leader = self.attacker.watch.leader().map_or("nobody".into(), name);

@@ -140,7 +140,7 @@ impl<'a> Room<'a> {
     pub(super) fn would_choose(&mut self, old: &Seen, new: &Task, home: u64) -> Result<bool, Fault> {
         let new = &mut self.successor(new)?;
         new.instance.iter_mut().for_each(|instance| instance.follows_on = home);
-        let scene = without(&self.scene, Some(old).filter(|_| service::is_single(new)));
+        let scene = without(&self.scene, service::is_single(new).then_some(old));
         Ok(self.lacks(new)?.is_none() && scene.best(new).is_some_and(|best| best.worker == home))
     }
 
@@ -152,7 +152,7 @@ impl<'a> Room<'a> {
         let (view, new) = (self.view, &self.successor(new)?);
         let outlasts =
             view.outlasts_update(old) && new.instance.as_ref().is_some_and(|it| it.program != old.instance.program);
-        let afterwards = without(&self.scene, Some(old).filter(|_| !outlasts));
+        let afterwards = without(&self.scene, if outlasts { None } else { Some(old) });
         // Data that a program keeps outside a volume is on the worker where it runs.
         let stays = afterwards.score(new, old.worker).filter(|_| !old.instance.is_misplaced);
         let after = stays.or_else(|| afterwards.best(new)).filter(|_| !outlasts);

@@ -67,7 +67,7 @@ pub(crate) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
     let group = at.group(volume)?;
     let used = group.volumes.iter().flat_map(|it| &it.manifest).map(|it| it.used_bytes).fold(0, u64::saturating_add);
     let companions = if at.moves_sharers { companions(rows, &group)? } else { Vec::new() };
-    let own = Some(&task).filter(|_| companions.is_empty() || group::has_owner(volume, &spec));
+    let own = (companions.is_empty() || group::has_owner(volume, &spec)).then_some(&task);
     let resources = group::total(companions.iter().chain(own));
     let members = worker::of_members(rows)?;
     let member = |id| members.binary_search_by_key(&id, |worker| worker.id).ok().map(|at| &members[at]);

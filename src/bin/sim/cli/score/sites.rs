@@ -235,11 +235,9 @@ impl Visit<'_> for Finder<'_> {
         visit::visit_expr_if(self, branch);
     }
 
-    fn visit_arm(&mut self, arm: &syn::Arm) {
-        if let Some((_, guard)) = &arm.guard {
-            self.add_condition(guard);
-        }
-        visit::visit_arm(self, arm);
+    fn visit_pat_guard(&mut self, pattern: &syn::PatGuard) {
+        self.add_condition(&pattern.guard);
+        visit::visit_pat_guard(self, pattern);
     }
 
     fn visit_expr_binary(&mut self, binary: &syn::ExprBinary) {
