@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The path of `etcd` or `etcdctl`. Builds both first if `target/` does not have this version: that needs Go 1.21 or
+/// The path of `etcd` or `etcdctl`. Builds both first if `target/` does not have this version: that needs Go 1.27 or
 /// later, which itself fetches the release that etcd asks for.
 pub fn program(name: &str) -> PathBuf {
     static PROGRAMS: std::sync::LazyLock<PathBuf> = std::sync::LazyLock::new(build);
@@ -30,7 +30,7 @@ fn build() -> PathBuf {
             .args(["build", "-buildvcs=false", "-o"])
             .arg(&partial)
             .arg(package);
-        let built = go.status().unwrap_or_else(|error| panic!("etcd is built with Go 1.21 or later: {error}"));
+        let built = go.status().unwrap_or_else(|error| panic!("etcd is built with Go 1.27 or later: {error}"));
         assert!(built.success(), "{go:?} failed");
         std::fs::rename(&partial, &path).unwrap();
     }

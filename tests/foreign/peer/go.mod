@@ -1,7 +1,7 @@
 // The programs of etcd that tests and benchmarks compare Cairn with; `../peer.rs` builds them.
 module peer
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	go.etcd.io/etcd/etcdctl/v3

@@ -1,6 +1,6 @@
 module services
 
-go 1.25.0
+go 1.27.0
 
 require github.com/restatedev/sdk-go v1.2.0
 

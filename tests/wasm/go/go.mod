@@ -1,3 +1,3 @@
 module module
 
-go 1.21
+go 1.27.0
