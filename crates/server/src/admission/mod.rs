@@ -191,16 +191,19 @@ impl Admission {
         if is_queued { Entry::Waits(granted) } else { Entry::Refused }
     }
 
-    /// Admits waiting commands while the window has space. Their costs may have been measured while they waited.
+    /// Admits waiting commands while the window has space. Their costs may have been measured while they waited. One
+    /// that has turned out costly gets no permit of the cheap lane, and so enters again.
     fn grant<'a>(self: &'a Arc<Self>, lane: Lane, mut queue: MutexGuard<'a, Queue<Waiter>>) {
         let cost_of = |caller: &str, waiter: &Waiter| {
-            if waiter.grant.is_closed() {
-                Duration::ZERO
-            } else {
-                lane.charge(self.costs.estimate(caller, waiter.shape))
-            }
+            let estimate = self.costs.estimate(caller, waiter.shape);
+            let leaves = waiter.grant.is_closed() || lane == Lane::Cheap && estimate.cost >= COSTLY;
+            if leaves { Duration::ZERO } else { lane.charge(estimate) }
         };
         while let Some((waiter, cost)) = queue.pop(cost_of) {
+            // No estimate is zero.
+            if cost.is_zero() {
+                continue;
+            }
             let (term, lane_work) = (queue.term, queue.admitted());
             // A permit may be dropped during the send, and then takes the lock.
             drop(queue);
