@@ -105,3 +105,29 @@ fn growth_needs_room_on_a_majority_whichever_member_leads() {
         },
     );
 }
+
+#[test]
+fn a_follower_whose_disk_is_full_stays_up_and_catches_up() {
+    simulate_with(
+        0..3,
+        |node| node,
+        |sim| {
+            sim.clone().run(|client| async move {
+                let disk = &sim.0.members[0].disk;
+                // The first time, the member releases the space that it has reserved.
+                for _ in 0..2 {
+                    disk.set_free(2 << 20);
+                    sim.wait(4).await;
+                }
+                for key in 0..20_u8 {
+                    client.put(&[key], &vec![key; 200_000], None).await.unwrap();
+                }
+                assert!(disk.free() > 1 << 20, "{} bytes are left", disk.free());
+
+                disk.set_free(1 << 30);
+                sim.wait(10).await;
+                assert!(disk.free() < (1 << 30) - 4_000_000, "the member has not got the entries");
+            })
+        },
+    );
+}

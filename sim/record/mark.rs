@@ -61,6 +61,7 @@ pub const MARKS: &[&str] = &[
     "a disk rotted under a running node",
     "a download was retried",
     "a follower campaigned early, because its leader refused a connection",
+    "a follower with a full disk got no entries",
     "a follower's reads were answered because it is a quorum with the leader",
     "a format was begun",
     "a frame crossed a tunnel",

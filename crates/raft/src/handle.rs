@@ -186,6 +186,10 @@ impl Drop for Hearing {
 }
 
 impl Shared {
+    pub(crate) fn disk_space_of(&self, peer: NodeId) -> Option<v1::DiskSpace> {
+        self.heard.lock().expect("no code panics while it holds the counts").get(&peer)?.disk_space
+    }
+
     pub(crate) fn new(status: Status, time: ClusterTime, now: Monotonic, report: Arc<Report>) -> Self {
         Self {
             report,
@@ -428,7 +432,7 @@ impl RaftHandle {
     /// The free disk space that a peer has reported last.
     #[doc(hidden)]
     pub fn disk_space_of(&self, peer: NodeId) -> Option<v1::DiskSpace> {
-        self.heard_mut().get(&peer)?.disk_space
+        self.shared.disk_space_of(peer)
     }
 
     /// As leader: whether the state machine of an active peer lags by a time within `range`.

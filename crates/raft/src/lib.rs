@@ -24,6 +24,7 @@
 #[macro_use(limit, sometimes)]
 extern crate cairn_model;
 
+mod allowances;
 mod apply_lag;
 pub mod codec;
 pub mod core;

@@ -27,6 +27,7 @@ use futures_util::future::BoxFuture;
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::allowances::Allowances;
 use crate::apply_lag::ApplyLag;
 use crate::codec;
 use crate::core::{Announced, Compaction, Core, CoreConfig, Effects, Flow, Refused};
@@ -204,6 +205,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
         proposals: Vec::new(),
         proposals_bytes: 0,
         pacing: Pacing::default(),
+        allowances: Allowances::default(),
         stalls: Stalls::new(election_ticks, io.clock.now()),
         waiters: BTreeMap::new(),
         anchor: None,
@@ -275,6 +277,7 @@ struct Manager {
     proposals: Vec<Proposal>,
     proposals_bytes: u64,
     pacing: Pacing,
+    allowances: Allowances,
     stalls: Stalls,
     /// Callers that wait for entries which this member appended, by index.
     waiters: BTreeMap<Index, (Term, Waiter)>,
@@ -680,6 +683,7 @@ impl Manager {
         let now = self.io.clock.now();
         self.metrics.tick_delays.observe(now.since(self.next_tick));
         self.succession.on_tick(&self.status, now);
+        self.allowances.on_tick(&self.status, |id| self.shared.disk_space_of(id), now);
         // Skip the ticks missed during a pause: a burst of them would run this member's timers too fast.
         self.next_tick = now + limits::TICK;
         if self.status.applied == self.status.last {
@@ -805,6 +809,9 @@ impl Manager {
     }
 
     fn send(&mut self, message: Message) {
+        if !self.allowances.admits(&message) {
+            return;
+        }
         let to = NodeId(message.to);
         let announces = message.get_msg_type() == MessageType::MsgSnapshot;
         if !self.transport.send(message) {
