@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use cairn_node::{NodeBuilder, Retention};
-use cairn_raft::log::VOTE_FILE;
+use cairn_raft::log::{LOG_FILE, VOTE_FILE};
 use cairn_sdk::client::Client;
 use cairn_simdisk::{Damage, DiskOp, Files};
+use redb::StorageBackend as _;
 
 use super::{Simulation, simulate, simulate_with};
 use crate::host::world::{self, Seed};
@@ -53,6 +54,17 @@ impl Simulation {
     fn rot_log(&self, member: usize) {
         self.0.members[member].rot(Damage::Flipped, Files::Log, 200);
         assert!(!is_intact(&self.0.members[member]));
+    }
+
+    /// Damages the frame of a stopped member's log that holds the value of this key.
+    fn rot_entry(&self, member: usize, key: u8) {
+        let disk = self.0.members[member].disk.boot();
+        let mut bytes = vec![0; disk.size(LOG_FILE).unwrap() as usize];
+        disk.read_uncached(LOG_FILE, 0, &mut bytes).unwrap();
+        let at = bytes.windows(1_000).position(|bytes| bytes == [key; 1_000]).unwrap();
+        let file = disk.open(LOG_FILE).unwrap();
+        file.write(at as u64 + 500, &[!key]).unwrap();
+        file.sync_data().unwrap();
     }
 
     async fn damaged_disks(&self) -> usize {
@@ -220,6 +232,47 @@ fn a_member_that_has_lost_an_entry_elects_no_leader_that_lacks_it() {
         }
         sim.restart_members();
         sim.check_keys(1).await;
+    });
+}
+
+#[test]
+fn members_that_have_each_lost_other_entries_combine_their_logs() {
+    simulate(0..6, |sim| async move {
+        sim.write_keys().await;
+        // Afterwards, the last frames of all logs hold no key.
+        sim.run(|client| async move { client.put("end", "", None).await.unwrap() }).await;
+        sim.sleep(Duration::from_millis(300)).await;
+        (0..3).for_each(|member| sim.cut_power(member));
+        for member in 0..3 {
+            for _ in 0..2 {
+                // Each member loses other keys.
+                let key = 1 + member as u64 + 3 * sim.random(0..u64::from(KEYS) / 3 - 1);
+                sim.rot_entry(member, key as u8);
+            }
+        }
+        sim.restart_members();
+        sim.kill_member(sim.random(0..3) as usize);
+        let read = sim.run(|client| async move { client.get(&[KEYS - 1]).await }).await;
+        assert!(matches!(read, Ok(Some(_))), "{read:?}");
+        sim.restart_members();
+        for member in 0..3 {
+            sim.check_keys(member).await;
+        }
+    });
+}
+
+#[test]
+fn a_member_that_is_behind_gets_the_entries_that_a_damaged_log_alone_has() {
+    simulate(0..3, |sim| async move {
+        sim.run(|client| async move { client.put("early", [200; 3_000], None).await.unwrap() }).await;
+        sim.sleep(Duration::from_millis(300)).await;
+        sim.kill_member(2);
+        sim.write_keys().await;
+        (0..2).for_each(|member| sim.cut_power(member));
+        sim.rot_entry(1, 200);
+        sim.restart_members();
+        sim.kill_member(0);
+        sim.check_keys(2).await;
     });
 }
 

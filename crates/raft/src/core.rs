@@ -18,13 +18,15 @@
 //! 9. Leader stickiness: a member that has heard from a leader, or may have before it restarted, supports no other
 //!    candidate for an election timeout, except in a leadership transfer. If the leader's port refuses connections, that
 //!    is the shortest timeout that may be configured. The leader lease (`raft/reads`) depends on this.
-//! 10. A member whose log has lost entries votes as if it still had them, and does not campaign (`core/loss`).
+//! 10. A member whose log has lost entries votes as if it still had them, and does not campaign (`core/loss`). Without
+//!     a leader, members combine what is left of their logs (`core/remains`).
 
 mod bulk;
 mod compaction;
 mod early_election;
 mod healing;
 mod loss;
+mod remains;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -292,6 +294,7 @@ impl Core {
         self.maybe_end_loss();
         if self.has_loss() {
             self.tick_without_campaign();
+            self.seek_lost_entries();
         } else if self.is_corrupt() && !leads {
             self.tick_while_corrupt();
         } else if self.raw.tick() && !leads {
@@ -322,6 +325,7 @@ impl Core {
         let is_rejected = self.screen_heartbeat(&mut message);
         self.check(&message)?;
         if self.is_barred_by_loss(&message) {
+            self.offer_remains(&message);
             return Ok(());
         }
         let (kind, from, term) = (message.get_msg_type(), message.from, message.term);
@@ -332,6 +336,10 @@ impl Core {
         if self.is_disloyal(&message) {
             sometimes!("a member that had heard its leader did not listen to another");
             self.postpone(message);
+            return Ok(());
+        }
+        if kind == MessageType::MsgPropose {
+            self.step_remains(&message);
             return Ok(());
         }
         if message.get_msg_type() == MessageType::MsgSnapshot && self.needs_body(&message) {

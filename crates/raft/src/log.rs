@@ -5,8 +5,10 @@
 //! the term it was accepted in is not. One sync serves all writes that queued up. Any error of a write or a sync ends
 //! the node; it is never retried, because a failed sync may have dropped what it claims still to hold.
 //!
-//! `safeguards` has the files by which a loss is noticed, and `repair` replaces a damaged log.
+//! `safeguards` has the files by which a loss is noticed, `repair` replaces a damaged log, and `remains` reads what
+//! that has left out.
 
+mod remains;
 mod repair;
 mod safeguards;
 
@@ -22,6 +24,7 @@ use cairn_model::proto::v1;
 use cairn_model::wire::Wire as _;
 use raft::eraftpb::{Entry, EntryType, HardState};
 
+pub(crate) use self::remains::Remains;
 pub use self::repair::{DAMAGED_LOG, NEW_FILE, repair};
 use self::safeguards::Safeguards;
 pub use self::safeguards::{END_FILE, VOTE_FILE};

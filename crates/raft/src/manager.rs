@@ -146,6 +146,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
         Err(fault) => return Err(leave_open((log, machine), fault)),
     };
     core.set_loss(log.loss());
+    core.set_remains(log.remains(&*io.disk)?);
     let protection = Protection { keeps_copy: machine.allows_log_recovery(), ..core.protection() };
     if log.protect(&*io.disk, protection)? {
         core.enable_recovery();

@@ -279,7 +279,7 @@ impl Transport {
     pub fn send(&self, message: Message) -> bool {
         let Some(link) = self.links.get(&NodeId(message.to)) else { return false };
         let queue = match message.get_msg_type() {
-            MessageType::MsgAppend | MessageType::MsgSnapshot => &link.entries.queue,
+            MessageType::MsgAppend | MessageType::MsgSnapshot | MessageType::MsgPropose => &link.entries.queue,
             _ => return link.control.queue.try_send(message).is_ok(),
         };
         // raft-rs sends an empty append for each answer to a heartbeat. Behind a large entry they would fill the queue,

@@ -47,7 +47,11 @@ pub fn check(
             Some(why) => invalid(why),
             None => Ok(()),
         },
-        T::MsgAppend => {
+        // No proposal travels. That type carries the remains of damaged logs; see `core/remains.rs`.
+        T::MsgAppend | T::MsgPropose => {
+            if !message.entries.is_sorted_by_key(|entry| entry.term) {
+                return invalid("the terms of its entries decrease".into());
+            }
             for (entry, index) in message.entries.iter().zip(message.index + 1..) {
                 if entry.index != index {
                     return invalid(format!("entry {} where {index} belongs", entry.index));
@@ -89,13 +93,9 @@ pub fn check(
         | T::MsgTimeoutNow
         | T::MsgReadIndex
         | T::MsgReadIndexResp => Ok(()),
-        T::MsgHup
-        | T::MsgBeat
-        | T::MsgPropose
-        | T::MsgUnreachable
-        | T::MsgSnapStatus
-        | T::MsgCheckQuorum
-        | T::MsgTransferLeader => invalid("this kind does not travel".into()),
+        T::MsgHup | T::MsgBeat | T::MsgUnreachable | T::MsgSnapStatus | T::MsgCheckQuorum | T::MsgTransferLeader => {
+            invalid("this kind does not travel".into())
+        }
     }
 }
 
@@ -186,8 +186,7 @@ mod tests {
             message
         };
         assert!(check(&message(MessageType::MsgAppend), NodeId(3), Index(0), |_| None).is_err(), "for another member");
-        for kind in
-            [MessageType::MsgHup, MessageType::MsgPropose, MessageType::MsgSnapStatus, MessageType::MsgUnreachable]
+        for kind in [MessageType::MsgHup, MessageType::MsgBeat, MessageType::MsgSnapStatus, MessageType::MsgUnreachable]
         {
             assert!(!ok(&message(kind)), "{kind:?} travels");
         }

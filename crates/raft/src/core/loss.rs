@@ -21,11 +21,12 @@ use cairn_model::ids::{Incarnation, Index, Term};
 use raft::eraftpb::{Message, MessageType};
 
 use super::Core;
-use crate::log::{Loss, Protection};
+use crate::log::{Loss, Protection, Remains};
 
 #[derive(Default)]
 pub(super) struct Recovery {
     loss: Option<Loss>,
+    pub(super) remains: Remains,
     /// All members know this protocol.
     is_enabled: bool,
     incarnation: u64,
@@ -64,6 +65,7 @@ impl Core {
         let log = &self.raw.raft.raft_log;
         let durable = (Index(log.persisted), Term(log.term(log.persisted).unwrap_or_default()));
         if self.recovery.loss.take_if(|loss| loss.is_covered_by(durable)).is_some() {
+            self.recovery.remains = Remains::default();
             sometimes!("a member got back the entries that it had lost");
             tracing::info!("this member has got back the entries that its log had lost");
         }
