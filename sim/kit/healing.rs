@@ -58,12 +58,17 @@ impl Simulation {
 
     /// Damages the frame of a stopped member's log that holds the value of this key.
     fn rot_entry(&self, member: usize, key: u8) {
+        self.rot_frame(member, &[key; 1_000], 0);
+    }
+
+    /// Damages a frame of a stopped member's log that holds these bytes, after `skipped` others that do.
+    fn rot_frame(&self, member: usize, held: &[u8], skipped: usize) {
         let disk = self.0.members[member].disk.boot();
         let mut bytes = vec![0; disk.size(LOG_FILE).unwrap() as usize];
         disk.read_uncached(LOG_FILE, 0, &mut bytes).unwrap();
-        let at = bytes.windows(1_000).position(|bytes| bytes == [key; 1_000]).unwrap();
+        let at = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(held)).nth(skipped).unwrap();
         let file = disk.open(LOG_FILE).unwrap();
-        file.write(at as u64 + 500, &[!key]).unwrap();
+        file.write(at as u64, &[!held[0]]).unwrap();
         file.sync_data().unwrap();
     }
 
@@ -272,6 +277,40 @@ fn a_member_that_is_behind_gets_the_entries_that_a_damaged_log_alone_has() {
         sim.rot_entry(1, 200);
         sim.restart_members();
         sim.kill_member(0);
+        sim.check_keys(2).await;
+    });
+}
+
+#[test]
+fn a_founder_that_has_lost_an_early_frame_does_not_lead_alone() {
+    for frame in 1..10 {
+        simulate(0..1, move |sim| async move {
+            sim.run(|client| async move { client.put("key", "", None).await.unwrap() }).await;
+            sim.sleep(Duration::from_millis(500)).await;
+            sim.cut_power(0);
+            sim.rot_frame(0, b"hard state", frame);
+            sim.write_keys().await;
+            sim.restart_members();
+            (1..3).for_each(|member| sim.kill_member(member));
+            sim.sleep(Duration::from_secs(5)).await;
+            sim.restart_members();
+            sim.check_keys(0).await;
+        });
+    }
+}
+
+#[test]
+fn a_member_that_cannot_campaign_passes_its_log_on() {
+    simulate(0..3, |sim| async move {
+        sim.kill_member(2);
+        sim.write_keys().await;
+        sim.run(|client| async move { client.put("end", [200; 3_000], None).await.unwrap() }).await;
+        sim.sleep(Duration::from_millis(300)).await;
+        (0..2).for_each(|member| sim.cut_power(member));
+        // The first does not know where its log has ended, and only it has the entry that the second lacks.
+        sim.rot_entry(0, 200);
+        sim.rot_entry(1, 10);
+        sim.restart_members();
         sim.check_keys(2).await;
     });
 }

@@ -2,7 +2,7 @@
 //!
 //! Growth is admitted while a majority has room, so one follower can run out of space. It would stop in the middle of a
 //! write, with its worker, and have no room to start again. The leader therefore sends it only as many bytes as its
-//! reported space can take, and none at half of its floor. The follower still answers heartbeats and votes, and catches up
+//! reported space can take, and none near the end of it. The follower still answers heartbeats and votes, and catches up
 //! when it has room. For Raft, the appends are lost.
 
 use std::cmp::Reverse;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use cairn_model::consensus::{Role, Status};
 use cairn_model::ids::{Index, NodeId};
-use cairn_model::limits::SPACE_PERIOD;
+use cairn_model::limits::{FREE_SPACE_FLOOR, SPACE_PERIOD};
 use cairn_model::proto::v1::DiskSpace;
 use cairn_model::time::Monotonic;
 use raft::eraftpb::{Message, MessageType};
@@ -20,53 +20,67 @@ use crate::transport;
 /// The free bytes that allow one byte in a period. An entry may take four times its size, and a report may be two periods old.
 const MARGIN: u64 = 8;
 
+/// The free bytes that entries may take from a follower. A large floor does not make it fall behind any earlier.
+pub fn room(space: DiskSpace) -> u64 {
+    space.free_bytes.saturating_sub(space.floor_bytes.min(FREE_SPACE_FLOOR) / 2)
+}
+
 /// The bytes that a leader may still send to its followers in this period.
 #[derive(Default)]
 pub(crate) struct Allowances {
-    renewed_at: Monotonic,
-    /// The commit index at that time.
-    commit: Index,
-    /// A follower that is missing here has no limit.
+    /// `None` until this member leads.
+    period: Option<Period>,
+    /// The followers that have no limit, because commits need them.
+    needed: Vec<NodeId>,
     left: BTreeMap<NodeId, u64>,
-    /// The followers that get nothing in this period.
+    /// The followers that have no room, and get nothing.
     paused: Vec<NodeId>,
 }
 
+/// When a period has begun, and where the log was then.
+#[derive(Clone, Copy)]
+struct Period {
+    began: Monotonic,
+    commit: Index,
+    last: Index,
+}
+
 impl Allowances {
-    /// Renews the allowances once in a period. `space_of` returns a follower's last report; earlier releases send none.
-    pub(crate) fn on_tick(&mut self, status: &Status, space_of: impl Fn(NodeId) -> Option<DiskSpace>, now: Monotonic) {
+    /// Whether this member has begun to lead since the last update.
+    pub(crate) fn is_unset(&self, status: &Status) -> bool {
+        status.role == Role::Leader && self.period.is_none()
+    }
+
+    /// Follows the reports, and renews the allowances once in a period. Earlier releases report nothing.
+    pub(crate) fn update(&mut self, status: &Status, space_of: impl Fn(NodeId) -> Option<DiskSpace>, now: Monotonic) {
         if status.role != Role::Leader {
             *self = Self::default();
             return;
         }
-        if now.since(self.renewed_at) < SPACE_PERIOD {
-            return;
+        let room_of = |id: NodeId| space_of(id).map_or(u64::MAX, room);
+        if self.period.is_none_or(|period| now.since(period.began) >= SPACE_PERIOD) {
+            // A new leader does not know yet which followers answer.
+            self.needed = self.period.map(|period| needed(status, period, room_of)).unwrap_or_default();
+            self.period = Some(Period { began: now, commit: status.commit, last: status.last });
+            self.left.clear();
         }
-        let room = |id: NodeId| space_of(id).map_or(u64::MAX, |it| it.free_bytes.saturating_sub(it.floor_bytes / 2));
+        let was_paused = std::mem::take(&mut self.paused);
+        for id in status.matched.keys().filter(|id| !self.needed.contains(id)) {
+            let allowance = room_of(*id) / MARGIN;
+            self.left.entry(*id).and_modify(|left| *left = allowance.min(*left)).or_insert(allowance);
+            if allowance > 0 {
+                continue;
+            }
+            self.paused.push(*id);
+            if !was_paused.contains(id) {
+                sometimes!("a follower with a full disk got no entries");
+                tracing::warn!(member = %id, "a follower's disk is nearly full: it gets no entries until it has room");
+            }
+        }
+    }
 
-        // The quorum with the most room has no limit, because it must commit deletions. The leader admits no growth that
-        // would fill it. A follower that is behind helps no entry to commit.
-        let keeps_up = |id: &NodeId| status.matched.get(id).is_some_and(|matched| *matched >= self.commit);
-        let mut quorum = status.active.clone();
-        quorum.retain(|id| status.voters.contains(id) && keeps_up(id));
-        quorum.sort_by_key(|id| Reverse(room(*id)));
-        let needed = status.voters.len() / 2;
-        if status.joint {
-            quorum = status.matched.keys().copied().collect();
-        } else if quorum.len() < needed {
-            quorum = status.voters.clone();
-        } else {
-            quorum.truncate(needed);
-        }
-
-        let spare = status.matched.keys().filter(|id| !quorum.contains(id));
-        self.left = spare.map(|id| (*id, room(*id) / MARGIN)).collect();
-        let paused = Vec::from_iter(self.left.iter().filter(|(_, left)| **left == 0).map(|(id, _)| *id));
-        for id in paused.iter().filter(|id| !self.paused.contains(id)) {
-            sometimes!("a follower with a full disk got no entries");
-            tracing::warn!(member = %id, "a follower's disk is nearly full: it gets no entries until it has room");
-        }
-        (self.renewed_at, self.commit, self.paused) = (now, status.commit, paused);
+    pub(crate) fn paused(&self) -> &[NodeId] {
+        &self.paused
     }
 
     /// Counts a message, and returns whether it may be sent. The last one of a period may exceed the allowance.
@@ -82,6 +96,22 @@ impl Allowances {
         *left = left.saturating_sub(transport::size(message) as u64);
         true
     }
+}
+
+/// The quorum with the most room among the voters that have kept up in the last period. It must commit deletions, and the
+/// leader admits no growth that would fill it. Without such a quorum, all voters are needed.
+fn needed(status: &Status, period: Period, room_of: impl Fn(NodeId) -> u64) -> Vec<NodeId> {
+    let keeps_up = |id: &NodeId| status.matched.get(id).is_some_and(|matched| *matched >= period.commit);
+    let mut quorum = status.active.clone();
+    quorum.retain(|id| status.voters.contains(id) && keeps_up(id));
+    // A follower may answer heartbeats and take no entries, as while its state is damaged.
+    let has_stalled = status.commit == period.commit && period.commit < period.last;
+    if status.joint || has_stalled || quorum.len() < status.voters.len() / 2 {
+        return status.matched.keys().copied().filter(|id| !status.learners.contains(id)).collect();
+    }
+    quorum.sort_by_key(|id| Reverse(room_of(*id)));
+    quorum.truncate(status.voters.len() / 2);
+    quorum
 }
 
 #[cfg(test)]
@@ -119,7 +149,7 @@ mod tests {
         };
         let mut allowances = Allowances::default();
         for periods in 1..=2 {
-            allowances.on_tick(status, space_of, Monotonic::default() + periods * SPACE_PERIOD);
+            allowances.update(status, space_of, Monotonic::default() + periods * SPACE_PERIOD);
         }
         [2, 3, 4].map(|to| {
             let mut append = Message { to, ..Message::default() };
@@ -141,6 +171,9 @@ mod tests {
 
         let without_2 = Status { active: vec![NodeId(3)], ..leader() };
         assert_eq!(admitted(&without_2, [100 * FLOOR, 0, 0]), [100, 100, 0]);
+
+        let stalled = Status { last: Index(10), ..leader() };
+        assert_eq!(admitted(&stalled, [100 * FLOOR, 0, 0]), [100, 100, 0]);
 
         let mut behind = leader();
         behind.matched.insert(NodeId(2), Index(1));

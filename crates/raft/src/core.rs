@@ -171,6 +171,8 @@ pub struct Core {
     answered: BTreeMap<u64, (u64, u64)>,
     /// As leader: the tick at which each member's unacknowledged snapshot was last announced.
     announced: BTreeMap<u64, u64>,
+    /// As leader: the followers that get no entries, because their disks are full.
+    paused: Vec<NodeId>,
 }
 
 /// The scope of a leader lease: the term, and the index of the last membership change.
@@ -268,6 +270,7 @@ impl Core {
             ticks: 0,
             answered: BTreeMap::new(),
             announced: BTreeMap::new(),
+            paused: Vec::new(),
         };
         core.was_member = core.is_inside();
         core.left_leading = core.may_leave_leading();
@@ -618,7 +621,8 @@ impl Core {
     pub fn hand_over(&mut self, to: Option<NodeId>) -> Option<NodeId> {
         let status = self.status();
         let wanted = |id: &NodeId| status.voters.contains(id) && to.is_none_or(|to| to == *id);
-        let voters = status.matched.iter().filter(|(id, _)| wanted(id) && !self.is_peer_corrupt(**id));
+        let can_lead = |id: &NodeId| !self.is_peer_corrupt(*id) && !self.paused.contains(id);
+        let voters = status.matched.iter().filter(|(id, _)| wanted(id) && can_lead(id));
         let (id, _) = voters.max_by_key(|(id, matched)| (status.active.contains(id), **matched))?;
         self.handed_over = Some(self.raw.raft.term);
         self.raw.transfer_leader(id.0);

@@ -24,7 +24,8 @@
 #[macro_use(limit, sometimes)]
 extern crate cairn_model;
 
-mod allowances;
+#[doc(hidden)]
+pub mod allowances;
 mod apply_lag;
 pub mod codec;
 pub mod core;

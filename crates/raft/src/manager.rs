@@ -684,7 +684,7 @@ impl Manager {
         let now = self.io.clock.now();
         self.metrics.tick_delays.observe(now.since(self.next_tick));
         self.succession.on_tick(&self.status, now);
-        self.allowances.on_tick(&self.status, |id| self.shared.disk_space_of(id), now);
+        self.update_allowances();
         // Skip the ticks missed during a pause: a burst of them would run this member's timers too fast.
         self.next_tick = now + limits::TICK;
         if self.status.applied == self.status.last {
@@ -700,6 +700,11 @@ impl Manager {
         self.maybe_give_up_leading(now);
         self.keep_house();
         self.reads.tick(&mut self.core, now);
+    }
+
+    fn update_allowances(&mut self) {
+        self.allowances.update(&self.status, |id| self.shared.disk_space_of(id), self.io.clock.now());
+        self.core.set_paused(self.allowances.paused());
     }
 
     /// Starts or continues the healing of a corrupt state. Fails if no other member can replace that state.
@@ -810,6 +815,9 @@ impl Manager {
     }
 
     fn send(&mut self, message: Message) {
+        if self.allowances.is_unset(&self.status) {
+            self.update_allowances();
+        }
         if !self.allowances.admits(&message) {
             return;
         }

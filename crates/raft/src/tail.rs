@@ -256,6 +256,16 @@ impl Tail {
         self.fetched.clear();
     }
 
+    /// The entries after this one, up to `bytes_max` but at least one. Empty unless the log has it, and they are in memory.
+    pub(crate) fn following(&self, (index, term): (Index, Term), bytes_max: u64) -> Vec<Entry> {
+        if index >= self.last || !self.term(index.0).is_ok_and(|own| own == term.0) {
+            return Vec::new();
+        }
+        let mut entries = self.in_memory(index.next().0, self.last.next().0).unwrap_or_default();
+        raft::util::limit_size(&mut entries, Some(bytes_max));
+        entries
+    }
+
     fn in_memory(&self, low: u64, high: u64) -> Option<Vec<Entry>> {
         let first = self.entries.front()?.index;
         let start = low.checked_sub(first)? as usize;

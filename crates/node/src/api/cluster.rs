@@ -7,6 +7,7 @@ use cairn_model::headers;
 use cairn_model::ids::{Address, Index, LeaseId, NodeId};
 use cairn_model::io::FORWARDED;
 use cairn_model::io::{CREDENTIAL_INVALID, Channel};
+use cairn_model::limits::CAUGHT_UP_WITHIN;
 use cairn_model::limits::{AUDIT_TEXT_BYTES_MAX, MEMBERS_MAX, SAMPLE_PERIOD, WORKERS_MAX};
 use cairn_model::proto::v1::cluster_client::ClusterClient;
 use cairn_model::proto::v1::{
@@ -16,6 +17,7 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::auth::Principal;
 use cairn_model::time::Monotonic;
+use cairn_raft::allowances;
 use cairn_raft::handle::ProposeError;
 use cairn_raft::log::Identity;
 use cairn_server::forward::{not_done, not_leader};
@@ -389,6 +391,7 @@ impl ClusterService {
         let mut status = (*self.0.raft.status()).clone();
         controller::check_removal(&status, id).map_err(Status::failed_precondition)?;
         if status.voters.contains(&id) {
+            self.check_room_without(&status, id)?;
             // Raft counts a voter as active for a second or two after it has failed, and a removal cannot be undone.
             let staying = status.active.iter().copied().filter(|other| ![id, status.id].contains(other));
             let staying = staying.filter(|other| status.voters.contains(other));
@@ -415,6 +418,23 @@ impl ClusterService {
         }
         member.set_role(MemberRole::Removed);
         self.change(member, Index(head.applied_index), asker).await.map(|()| RemoveReply {})
+    }
+
+    /// Refuses a removal after which the quorum would need a voter that has no room to catch up.
+    fn check_room_without(&self, status: &cairn_model::consensus::Status, id: NodeId) -> Result<(), Status> {
+        let is_stuck = |voter: &NodeId| {
+            let is_full = self.0.raft.disk_space_of(*voter).is_some_and(|space| allowances::room(space) == 0);
+            is_full && status.matched.get(voter).is_some_and(|matched| matched.0 + CAUGHT_UP_WITHIN < status.last.0)
+        };
+        let Some(stuck) = status.voters.iter().find(|voter| **voter != id && is_stuck(voter)) else { return Ok(()) };
+        let mut others = status.clone();
+        others.active.retain(|voter| !is_stuck(voter));
+        controller::check_removal(&others, id).map_err(|_| {
+            Status::failed_precondition(format!(
+                "without member {id} the quorum would need member {stuck}, which is behind because its disk is full; free space \
+                 there first"
+            ))
+        })
     }
 }
 

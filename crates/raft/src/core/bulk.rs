@@ -41,6 +41,10 @@ impl Core {
     /// for lost and send a further one, so that the queue of a slow follower would grow without end. An empty append finds
     /// a loss as well.
     pub(super) fn step_heartbeat_answer(&mut self, answer: Message) {
+        if self.paused.contains(&NodeId(answer.from)) {
+            self.step_without_append(answer);
+            return;
+        }
         let raft = &mut self.raw.raft;
         let mut empty = Message { from: raft.id, to: answer.from, term: raft.term, ..Message::default() };
         empty.set_msg_type(MessageType::MsgAppend);
@@ -55,18 +59,25 @@ impl Core {
             return;
         };
         (empty.index, empty.log_term) = (index, log_term);
-
-        // raft-rs sends nothing to a follower in this state, but still counts its answer for reads and for its quorum.
-        self.set_progress_state(empty.to, ProgressState::Snapshot);
-        let _ = self.raw.step(answer);
-        self.set_progress_state(empty.to, ProgressState::Replicate);
+        self.step_without_append(answer);
         self.raw.raft.msgs.push(empty);
     }
 
-    fn set_progress_state(&mut self, follower: u64, state: ProgressState) {
-        if let Some(progress) = self.raw.raft.mut_prs().get_mut(follower) {
-            progress.state = state;
+    /// Counts an answer to a heartbeat for reads and for the quorum, and sends nothing.
+    fn step_without_append(&mut self, answer: Message) {
+        let from = answer.from;
+        let Some(progress) = self.raw.raft.mut_prs().get_mut(from) else { return };
+        // raft-rs sends nothing to a follower in this state.
+        let before = (std::mem::replace(&mut progress.state, ProgressState::Snapshot), progress.paused);
+        let _ = self.raw.step(answer);
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(from) {
+            (progress.state, progress.paused) = before;
         }
+    }
+
+    /// As leader: takes the followers whose appends are dropped, so that no entries are read and no snapshot is taken for them.
+    pub(crate) fn set_paused(&mut self, followers: &[NodeId]) {
+        followers.clone_into(&mut self.paused);
     }
 
     /// As leader: starts to replicate if a follower has accepted an empty probe. raft-rs does that only if the answer

@@ -9,16 +9,18 @@
 //! ```
 //!
 //! A member only appends such entries, and only if they have followed its last entry in some leader's log. That keeps
-//! Raft's log matching, as a late append of that leader would. Nothing is acknowledged, replaced or committed.
+//! Raft's log matching, as a late append of that leader would. Nothing is acknowledged or replaced.
 //!
 //! Questions and answers are of the type `MsgPropose`, which raft-rs never sees. Both name the entry that is to be
 //! followed, and a question has no entries. A refused request for a vote counts as a question.
+
+use std::collections::BTreeSet;
 
 use cairn_model::ids::{Index, Term};
 use raft::StateRole;
 use raft::eraftpb::{Entry, Message, MessageType};
 
-use super::Core;
+use super::{Core, changes};
 use crate::log::Remains;
 
 /// The ticks between the questions of a member that has lost entries.
@@ -30,26 +32,33 @@ impl Core {
         self.recovery.remains = remains;
     }
 
-    /// On a tick of a member with a loss: continues its log from its own remains, or asks the other voters.
+    /// On a tick of a member with a loss: continues its log from its own remains, or asks the other members.
     pub(super) fn seek_lost_entries(&mut self) {
         if !self.may_extend() || !self.ticks.is_multiple_of(QUESTION_TICKS) {
             return;
         }
         let own = self.recovery.remains.following(self.last_entry(), u64::MAX);
         self.extend(&own);
-        let mut voters = Vec::from_iter(self.raw.raft.prs().conf().voters().ids().iter());
-        voters.retain(|id| *id != self.config.id.0);
-        voters.sort_unstable();
-        for voter in voters {
-            self.send_remains_message(voter, self.last_entry(), Vec::new());
+        // A learner may have been promoted by a lost entry.
+        let mut peers = BTreeSet::from_iter(self.raw.raft.prs().iter().map(|(id, _)| *id));
+        peers.remove(&self.config.id.0);
+        for peer in peers {
+            self.send_remains_message(peer, self.last_entry(), Vec::new());
         }
     }
 
-    /// Sends a peer the remains that follow the entry which its message names.
+    /// Sends a peer what follows the entry which its message names. The log itself counts, too, because the member with
+    /// the longest one may be unable to campaign.
     pub(super) fn offer_remains(&mut self, question: &Message) {
+        if self.has_leader() {
+            return;
+        }
         let after = (Index(question.index), Term(question.log_term));
-        let entries = self.recovery.remains.following(after, self.config.flow.append_bytes);
-        if !entries.is_empty() && !self.has_leader() {
+        let mut entries = self.raw.store().following(after, self.config.flow.append_bytes);
+        if entries.is_empty() {
+            entries = self.recovery.remains.following(after, self.config.flow.append_bytes);
+        }
+        if !entries.is_empty() {
             self.send_remains_message(question.from, after, entries);
         }
     }
@@ -78,11 +87,17 @@ impl Core {
     fn extend(&mut self, entries: &[Entry]) {
         let Some(last) = entries.last() else { return };
         tracing::warn!(last = last.index, "there is no leader: taking entries from a damaged log");
-        // No entry may be of a later term than its member.
-        if last.term > self.raw.raft.term {
-            self.raw.raft.become_follower(last.term, raft::INVALID_ID);
+        let raft = &mut self.raw.raft;
+        // This ends a campaign, whose configuration may be out of date. No entry may be of a later term than its member.
+        let term = raft.term.max(last.term);
+        raft.become_follower(term, raft::INVALID_ID);
+        raft.raft_log.append(entries);
+        // Quorums overlap only if a candidate's configuration is at most one change behind its log. A leader proposes a
+        // change after it has applied the one before, so that one is committed.
+        let pending = Vec::from_iter(self.changes.iter().copied().chain(changes(entries)));
+        if let [.., committed, _] = pending[..] {
+            raft.raft_log.commit_to(committed.0);
         }
-        self.raw.raft.raft_log.append(entries);
     }
 
     fn send_remains_message(&mut self, to: u64, (index, log_term): (Index, Term), entries: Vec<Entry>) {
