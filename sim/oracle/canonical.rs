@@ -13,11 +13,16 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{Applied, Disks, Oracle, Violations};
 
+/// More entries in a row with the same commands and the same stamp show a leader that is caught in a loop.
+const REPEATS_MAX: u32 = 50;
+
 /// For each index, the first member that applied it and the hash of its entry and replies.
 #[derive(Default)]
 pub struct Canonical {
     applied: BTreeMap<Index, (NodeId, u64)>,
     last: (Index, Term),
+    /// The body of the last entry, and how many entries in a row have had it.
+    repeated: Option<(Body, u32)>,
 }
 
 impl Oracle for Canonical {
@@ -25,6 +30,14 @@ impl Oracle for Canonical {
         let Applied { member, entry, outcome, .. } = *applied;
         let hash = hash(entry, outcome);
         let (first, canonical) = *self.applied.entry(entry.index).or_insert((member, hash));
+        if entry.index > self.last.0 && matches!(entry.body, Body::Commands { .. }) {
+            let before = self.repeated.take().filter(|(body, _)| *body == entry.body).map_or(0, |(_, count)| count);
+            self.repeated = Some((entry.body.clone(), before + 1));
+            if before == REPEATS_MAX {
+                violations
+                    .add("a leader does not repeat itself", format!("the entries up to {} are equal", entry.index));
+            }
+        }
         self.last = self.last.max((entry.index, entry.term));
         if canonical != hash {
             let what = format!("members {first} and {member} applied different entries at {}", entry.index);

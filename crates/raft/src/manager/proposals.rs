@@ -59,6 +59,12 @@ impl Manager {
             sometimes!("proposals waited while leadership was handed over");
             return;
         }
+        // A stamp may append a prologue, which must not be repeated in every round while the links have no room.
+        let now = self.io.clock.now();
+        if !self.proposals.iter().any(|it| it.is_urgent || self.pacing.admits(it.command.len(), 0, now)) {
+            self.drop_abandoned();
+            return;
+        }
         // Until an entry of this term is applied, the proposals wait.
         let Some(stamp) = self.stamp(&status) else {
             sometimes!("proposals waited for the first entry of the term");
@@ -98,18 +104,22 @@ impl Manager {
         let now = self.io.clock.now();
         let mut admitted = Vec::new();
         let mut bytes = 0;
-        self.proposals_bytes = 0;
         for proposal in std::mem::take(&mut self.proposals) {
             if proposal.is_urgent || self.pacing.admits(proposal.command.len(), bytes, now) {
                 sometimes!(!self.proposals.is_empty(), "a command overtook one that waited for the links");
                 bytes += proposal.command.len();
                 admitted.push(proposal);
-            } else if !proposal.reply.is_closed() {
-                // A caller that has given up may send its command again, so that copy is dropped.
-                self.proposals_bytes += proposal.command.len() as u64;
+            } else {
                 self.proposals.push(proposal);
             }
         }
+        self.drop_abandoned();
         admitted
+    }
+
+    /// Drops the waiting proposals whose callers have given up, because those may send their commands again.
+    fn drop_abandoned(&mut self) {
+        self.proposals.retain(|proposal| !proposal.reply.is_closed());
+        self.proposals_bytes = self.proposals.iter().map(|proposal| proposal.command.len() as u64).sum();
     }
 }
