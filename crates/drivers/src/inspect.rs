@@ -48,6 +48,11 @@ pub fn list(data_dir: &Path) -> io::Result<Vec<LocalAttempt>> {
         match read(Token(token), entry.path()) {
             // It is just being launched or removed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            // A power cut may leave a file empty.
+            Err(error) if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData) => {
+                let (name, ports) = (String::new(), Vec::new());
+                attempts.push(LocalAttempt { token: Token(token), name, ports, state: State::Lost, dir: entry.path() });
+            }
             attempt => attempts.push(attempt?),
         }
     }

@@ -73,6 +73,11 @@ impl Server {
         }
     }
 
+    /// How long this member has waited for its last read barrier.
+    pub fn freshness(&self) -> Freshness {
+        *self.freshness.lock()
+    }
+
     /// Waits until this member's freshness meets a condition.
     pub async fn await_freshness(&self, is_wanted: impl Fn(Freshness) -> bool) {
         loop {

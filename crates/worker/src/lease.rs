@@ -21,7 +21,7 @@ use crate::{Look, Refusal, Shared, UNDERSTANDS};
 #[derive(Clone, Copy)]
 pub(crate) struct Lease {
     epoch: u64,
-    ends: Monotonic,
+    pub(crate) ends: Monotonic,
 }
 
 /// Renews the lease for as long as the worker lives.

@@ -7,6 +7,7 @@ use cairn_model::io::Channel;
 use cairn_model::io::FORWARDED;
 use cairn_model::proto::v1::{AuditRecord, NamespacePermission as Permission};
 use cairn_model::time::Monotonic;
+use cairn_server::freshness::Freshness;
 use cairn_server::{Caller, Server};
 use cairn_state::{namespace, task};
 use tonic::{Request, Status};
@@ -52,6 +53,11 @@ impl<'a> Access<'a> {
 
     /// Finds an attempt, if the caller has a permission in its namespace.
     pub(super) async fn reach(&self, (id, token): (u64, u64), permission: Permission) -> Result<Reached, Status> {
+        // The member that forwards a call has found the attempt here, and this member's own state may not catch up.
+        let is_root = || self.caller.rights(&self.server.reader.auth()).is_ok_and(|rights| rights.all().is_ok());
+        if self.is_forwarded && self.server.freshness() != Freshness::Current && is_root() {
+            return Ok(Reached { worker: self.server.identity.id, name: String::new() });
+        }
         let found = self.server.authorize(self.deadline, |head, rows| {
             let task = task::find(rows, TaskId(id))?;
             self.caller.rights_in(head, rows)?.in_namespace(task.as_ref().map(namespace::of_task), permission)?;
