@@ -74,6 +74,8 @@ pub struct Salvage {
     pub damage: Option<Fault>,
     /// What that damage may have changed. It is empty if the state was recovered exactly.
     pub doubts: Report,
+    /// The log was repaired, and still lacks entries that the member may have acknowledged.
+    pub has_lost_entries: bool,
 }
 
 /// Why a member's files cannot be salvaged whole.
@@ -111,11 +113,11 @@ impl Salvage {
         }
         let entries = recovered.entries.into_iter().filter(|entry| entry.index > applied.0);
         let entries = entries.map(decode).collect::<Result<_, _>>().map_err(Unusable::Log)?;
-        Ok(Self { entries, ..salvage })
+        Ok(Self { entries, has_lost_entries: log.has_loss(), ..salvage })
     }
 
     fn new(cluster: ClusterId, state: State) -> Self {
-        Self { cluster, state, entries: Vec::new(), damage: None, doubts: Report::default() }
+        Self { cluster, state, entries: Vec::new(), damage: None, doubts: Report::default(), has_lost_entries: false }
     }
 
     /// Opens what is left in a state file that has failed to open with this `fault`.

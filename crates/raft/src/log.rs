@@ -160,8 +160,9 @@ impl Log {
         let written = written.max(copy.and_then(|copy| safeguards::end_in_copy(&copy, journal.salt())));
         if let Some(written) = written.filter(|written| *written > journal.last_frame() && !journal.is_empty()) {
             return Err(Fault::corruption(format!(
-                "{place} has lost its end: {written} batches were written, and {} are left. {REMEDY}. To go on without \
-                 the lost writes on a single server, delete the files {END_FILE} and {VOTE_FILE}",
+                "{place} has lost its end: {written} batches were written, and {} are left. If other members have a quorum, \
+                 remove this one, run `cairn reset`, and join again. To go on without the lost writes on a single server, \
+                 copy its data directory, and delete the files {END_FILE} and {VOTE_FILE}",
                 journal.last_frame()
             )));
         }

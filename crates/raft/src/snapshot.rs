@@ -284,6 +284,8 @@ pub(crate) struct SnapshotOwner<S> {
     taken: Option<Taken>,
     /// Copies made so far.
     copies: u64,
+    /// The last snapshot for which there was no room.
+    refused: Option<Index>,
     done: mpsc::Sender<Done>,
     spawn: Arc<dyn Spawn>,
 }
@@ -298,6 +300,7 @@ impl<S: Snapshots> SnapshotOwner<S> {
         Ok(Self {
             snapshots: Some(snapshots),
             disk: io.disk.clone(),
+            refused: None,
             taken: None,
             copies: 0,
             done,
@@ -388,8 +391,11 @@ impl<S: Snapshots> SnapshotOwner<S> {
             SnapshotJob::Forget => self.forget(),
             SnapshotJob::Begin { index, bytes, reply } => {
                 let room = snapshots.room_to_build(bytes)?;
-                if room.is_ok() {
-                    snapshots.begin(index)?;
+                match &room {
+                    Ok(()) => snapshots.begin(index)?,
+                    // The leader offers it again every second.
+                    Err(_) if self.refused.replace(index) == Some(index) => {}
+                    Err(why) => tracing::warn!(%index, why, "there is no room for the leader's snapshot"),
                 }
                 let _ = reply.send(room);
             }
@@ -456,7 +462,7 @@ pub(crate) async fn fetch(
     let bytes = if body.bytes == 0 { body.chunks.saturating_mul(SNAPSHOT_CHUNK_BYTES as u64) } else { body.bytes };
     let begun = ask(&jobs, |reply| SnapshotJob::Begin { index: *index, bytes, reply }).await;
     if let Err(why) = begun {
-        tracing::warn!(%from, %index, why, "a snapshot cannot be taken in as yet");
+        tracing::info!(%from, %index, why, "a snapshot cannot be taken in as yet");
         return false;
     }
     let mut next = 0;

@@ -107,6 +107,11 @@ impl Salvage {
     }
 
     fn report_damage(&self, member: &salvage::Salvage) -> Result<(), Fault> {
+        if member.has_lost_entries {
+            tell!(
+                "warning: this member's log was damaged, and may have lost acknowledged writes; try the other members, too"
+            );
+        }
         let Some(damage) = &member.damage else { return Ok(()) };
         tell!("warning: {damage}");
         let Report { findings, count } = &member.doubts;

@@ -162,18 +162,30 @@ async fn defragment(client: &Client, ids: &[NodeId], output: Output) -> Result<(
     }
     members.retain(|member| ids.is_empty() || ids.contains(&NodeId(member.id)));
     members.sort_by_key(|member| member.id == status.leader);
-    let mut done = Vec::new();
+    let (mut done, mut failure) = (Vec::new(), None);
     for member in members {
         let id = member.id;
         if output != Output::Json {
             tell!("defragmenting member {id} …");
         }
-        let (before, after) = client.defragment(member).await?;
+        let (before, after) = match client.defragment(member).await {
+            Ok(sizes) => sizes,
+            // A follower that has no room must not keep the others from making some.
+            Err(error) => {
+                if let Some(earlier) = failure.replace(error) {
+                    tell!("warning: {earlier}");
+                }
+                continue;
+            }
+        };
         match output {
             Output::Json => done.push(json!({ "member": id, "bytes_before": before, "bytes_after": after })),
             Output::Simple => output::simple(&[id, before, after].map(|number| number.to_string())),
             Output::Table => say!("member {id}: {} before, {} now", bytes_text(before), bytes_text(after)),
         }
+    }
+    if let Some(error) = failure {
+        return Err(error.into());
     }
     if output == Output::Json {
         output::json(&done.into());

@@ -73,7 +73,17 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
         let needed = voters.len() / 2 + 1;
         let up = voters.iter().filter(is_up).count();
         let has_damage = answers.values().any(|answer| answer.is_err_and(|why| why.contains(STATE_DAMAGED)));
+        let own = || answers.values().flatten();
+        let other_leader = own().find(|own| own.cluster_id == status.cluster_id && own.leader == own.id);
         let advice = match up >= needed {
+            _ if let Some(StatusReply { id, .. }) = other_leader => format!(
+                "Member {id} says that it leads, so member {} may only be cut off from it. Check their network.",
+                status.id
+            ),
+            true if own().any(|own| !own.disk_damage.is_empty()) => format!(
+                "If this lasts, damaged disks may have lost writes. Keep all their files, and salvage the servers: \
+                 {RUNBOOKS}#salvage"
+            ),
             // A damaged member may have the only copy of the last writes.
             false if has_damage => format!(
                 "Start any that are down. If this lasts, no intact member has all writes, so salvage the servers: \
@@ -153,11 +163,15 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
             problems.push(Problem::new(Kind::DiskDamaged, Subject::Member, id, own.disk_damage.clone()));
         }
         if let Some(free) = own.short_of_space {
-            let what = if id.0 == status.leader { "puts and tasks are refused" } else { "it must not lead" };
-            let text = format!(
-                "Member {id} is short of space, with {} MiB free: {what}. Free space there, or delete keys, compact and defragment.",
-                free >> 20
-            );
+            let shrink = "Free space there, or delete keys, compact and defragment";
+            let (what, advice) = if id.0 == status.leader {
+                ("puts and tasks are refused", shrink)
+            } else if own.applied_index + SUSPECT_BEHIND_ENTRIES <= status.commit_index {
+                ("it is behind, and no write commits if the quorum needs it", "Free space there")
+            } else {
+                ("it must not lead", shrink)
+            };
+            let text = format!("Member {id} is short of space, with {} MiB free: {what}. {advice}.", free >> 20);
             problems.push(Problem::new(Kind::DiskShort, Subject::Member, id, text));
         }
         if let Some(backups) = own.backups.as_ref().filter(|it| it.is_stale) {
@@ -252,6 +266,22 @@ pub fn warnings(servers: &[&StatusReply]) -> Vec<Problem> {
         problems.push(Problem::new(Kind::QuotaNear, Subject::Member, "", text));
     }
     problems
+}
+
+/// Whether one of the problems says why a member's state may be old.
+pub fn explains_delay(problems: &[Problem], id: u64) -> bool {
+    problems.iter().any(|it| it.kind == Kind::NoLeader || it.kind == Kind::MemberBehind && it.name == id.to_string())
+}
+
+/// Warns of the servers that do not serve, unless one of the `known` problems says why.
+pub fn stale(reports: &[MemberReport], known: &[Problem]) -> Vec<Problem> {
+    let stale = reports.iter().filter(|report| report.is_stale).flat_map(|report| &report.status);
+    let problem = |StatusReply { id, .. }: &StatusReply| {
+        let text =
+            format!("Member {id} cannot confirm reads with the leader, so it serves no client. Check its network.");
+        Problem::new(Kind::MemberBehind, Subject::Member, id, text)
+    };
+    stale.filter(|own| !explains_delay(known, own.id)).map(problem).collect()
 }
 
 /// Warns of a flood. Without a leader, commands wait for another reason.

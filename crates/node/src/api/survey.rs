@@ -18,6 +18,7 @@ use cairn_model::proto::v1::{Member, MemberReport, OverviewReply, ReportRequest,
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::member::is_server;
 use cairn_model::time::Monotonic;
+use cairn_server::freshness::Freshness;
 use cairn_server::{Caller, Server, internal};
 use futures_util::future::{join_all, join3};
 use tokio::sync::watch;
@@ -143,8 +144,8 @@ async fn survey(server: &Arc<Server>, actors: &ActorsService) -> Result<Survey, 
     let scan = move |_| reader.view().and_then(|(head, rows)| Findings::of_state(&head, &rows, now));
     let mut findings = server.readers.run(scan).await?.map_err(internal)?;
     let shared_until = clock.now() + SHARED_MIN.max(clock.now().since(began) * 10);
-    if confirmed.is_err() && problems.iter().all(|problem| problem.kind != Kind::NoLeader) {
-        let id = server.identity.id;
+    let id = server.identity.id;
+    if confirmed.is_err() && !members::explains_delay(&problems, id.0) {
         let text = format!("No quorum has confirmed within a second that member {id} is up to date.");
         findings.problems.push(Problem::new(Kind::MemberBehind, Subject::Member, id, text));
     }
@@ -172,6 +173,7 @@ async fn ask_members(server: &Arc<Server>) -> Result<(Vec<MemberReport>, Vec<Pro
     let reports: Vec<_> =
         answers.into_iter().filter_map(|(id, answer)| answer.ok().filter(|report| is_own(id, report))).collect();
     problems.extend(members::warnings(&reports.iter().flat_map(|report| &report.status).collect::<Vec<_>>()));
+    problems.extend(members::stale(&reports, &problems));
     problems.extend(members::overload(&reports));
     Ok((reports, problems))
 }
@@ -183,6 +185,7 @@ pub(super) fn own_report(server: &Arc<Server>, caller: &Caller) -> Result<Member
         disk_free_bytes: metrics.free_bytes.get().cast_unsigned(),
         samples: metrics.history.samples(),
         leader_changes: metrics.history.leader_changes(),
+        is_stale: server.freshness() == Freshness::Stale,
         is_overloaded: server.admission.is_overloaded(server.io.clock.now()),
     })
 }
