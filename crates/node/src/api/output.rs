@@ -15,7 +15,7 @@ use cairn_server::{Server, internal};
 use cairn_state::{audit, task, volume};
 use cairn_worker::Outputs;
 use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, FutureExt, ready};
+use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, BoxStream};
 use tonic::{Request, Response, Status};
 
@@ -37,7 +37,7 @@ impl tasks_server::Tasks for TasksService {
         let request = request.into_inner();
         if worker == server.identity.id {
             let (state, clock) = (server.clone(), server.io.clock.clone());
-            let is_under_way = move |id, token| ready(is_under_way(&state, id, token)).boxed();
+            let is_under_way = move |id, token| is_under_way(state.clone(), id, token).boxed();
             let own = Own { outputs: server.outputs.clone(), clock, is_under_way };
             return Ok(Response::new(own.pieces(request)));
         }
@@ -208,8 +208,16 @@ impl TasksService {
     }
 }
 
-fn is_under_way(server: &Server, id: TaskId, token: Token) -> Result<bool, Status> {
-    let (_, view) = server.reader.view().map_err(internal)?;
-    let task = task::find(&view, id).map_err(internal)?;
-    Ok(task.is_some_and(|task| task::current(&task).is_some_and(|attempt| attempt.token == token.0)))
+async fn is_under_way(server: Arc<Server>, id: TaskId, token: Token) -> Result<bool, Status> {
+    let is_current = || -> Result<bool, Status> {
+        let (_, view) = server.reader.view().map_err(internal)?;
+        let task = task::find(&view, id).map_err(internal)?;
+        Ok(task.is_some_and(|task| task::current(&task).is_some_and(|attempt| attempt.token == token.0)))
+    };
+    if is_current()? {
+        return Ok(true);
+    }
+    // A member that is late takes a forwarded call without a read barrier, and may not know the attempt yet.
+    server.read_barrier(server.io.clock.now() + super::reach::WORKER_TIMEOUT).await?;
+    is_current()
 }

@@ -13,7 +13,7 @@ use cairn_state::{namespace, task};
 use tonic::{Request, Status};
 
 /// Less than the three seconds of a client's attempt, so that the error names the worker and not this server.
-const WORKER_TIMEOUT: Duration = Duration::from_millis(2_700);
+pub(super) const WORKER_TIMEOUT: Duration = Duration::from_millis(2_700);
 
 /// Waits for the start of a worker's answer.
 pub(super) async fn promptly<T>(server: &Server, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
