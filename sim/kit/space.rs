@@ -1,5 +1,6 @@
 //! The leader's checks of the quota and of free space.
 
+use cairn_model::ids::NodeId;
 use cairn_model::proto::etcdserverpb::PutRequest;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{Command, CommandBatch};
@@ -123,6 +124,8 @@ fn a_follower_whose_disk_is_full_stays_up_and_catches_up() {
                     client.put(&[key], &vec![key; 200_000], None).await.unwrap();
                 }
                 assert!(disk.free() > 1 << 20, "{} bytes are left", disk.free());
+                let removal = client.remove_member(NodeId(2)).await.unwrap_err().to_string();
+                assert!(removal.contains("would need member 1, which is behind"), "{removal}");
 
                 disk.set_free(1 << 30);
                 sim.wait(10).await;

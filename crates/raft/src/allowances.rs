@@ -21,7 +21,7 @@ use crate::transport;
 const MARGIN: u64 = 8;
 
 /// The free bytes that entries may take from a follower. A large floor does not make it fall behind any earlier.
-pub fn room(space: DiskSpace) -> u64 {
+fn room(space: DiskSpace) -> u64 {
     space.free_bytes.saturating_sub(space.floor_bytes.min(FREE_SPACE_FLOOR) / 2)
 }
 

@@ -24,8 +24,7 @@
 #[macro_use(limit, sometimes)]
 extern crate cairn_model;
 
-#[doc(hidden)]
-pub mod allowances;
+mod allowances;
 mod apply_lag;
 pub mod codec;
 pub mod core;

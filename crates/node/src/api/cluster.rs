@@ -1,14 +1,14 @@
 //! The `Cluster` service: status and membership changes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use cairn_control::controller;
 use cairn_model::headers;
 use cairn_model::ids::{Address, Index, LeaseId, NodeId};
 use cairn_model::io::FORWARDED;
 use cairn_model::io::{CREDENTIAL_INVALID, Channel};
-use cairn_model::limits::CAUGHT_UP_WITHIN;
-use cairn_model::limits::{AUDIT_TEXT_BYTES_MAX, MEMBERS_MAX, SAMPLE_PERIOD, WORKERS_MAX};
+use cairn_model::limits::{AUDIT_TEXT_BYTES_MAX, MEMBERS_MAX, SAMPLE_PERIOD, TICK, WORKERS_MAX};
 use cairn_model::proto::v1::cluster_client::ClusterClient;
 use cairn_model::proto::v1::{
     self, ExpectReply, ExpectRequest, HeardReply, HeardRequest, JoinReply, JoinRequest, Member, MemberRole,
@@ -17,7 +17,6 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::auth::Principal;
 use cairn_model::time::Monotonic;
-use cairn_raft::allowances;
 use cairn_raft::handle::ProposeError;
 use cairn_raft::log::Identity;
 use cairn_server::forward::{not_done, not_leader};
@@ -26,6 +25,9 @@ use cairn_state::{credential, executor, format, member, task};
 use futures_util::future::join_all;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
+
+/// How long a removal waits until the remaining voters have what was committed.
+const CATCH_UP_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Implements the `Cluster` gRPC service.
 pub struct ClusterService(pub Arc<Server>);
@@ -391,7 +393,6 @@ impl ClusterService {
         let mut status = (*self.0.raft.status()).clone();
         controller::check_removal(&status, id).map_err(Status::failed_precondition)?;
         if status.voters.contains(&id) {
-            self.check_room_without(&status, id)?;
             // Raft counts a voter as active for a second or two after it has failed, and a removal cannot be undone.
             let staying = status.active.iter().copied().filter(|other| ![id, status.id].contains(other));
             let staying = staying.filter(|other| status.voters.contains(other));
@@ -401,6 +402,7 @@ impl ClusterService {
             // the voter answers, or until Raft has given it up too.
             controller::check_removal(&status, id)
                 .map_err(|why| not_done(Code::Unavailable, format!("not done: {why}")))?;
+            self.check_progress(&status, id).await?;
         }
         if id == status.id {
             self.0
@@ -420,21 +422,28 @@ impl ClusterService {
         self.change(member, Index(head.applied_index), asker).await.map(|()| RemoveReply {})
     }
 
-    /// Refuses a removal after which the quorum would need a voter that has no room to catch up.
-    fn check_room_without(&self, status: &cairn_model::consensus::Status, id: NodeId) -> Result<(), Status> {
-        let is_stuck = |voter: &NodeId| {
-            let is_full = self.0.raft.disk_space_of(*voter).is_some_and(|space| allowances::room(space) == 0);
-            is_full && status.matched.get(voter).is_some_and(|matched| matched.0 + CAUGHT_UP_WITHIN < status.last.0)
-        };
-        let Some(stuck) = status.voters.iter().find(|voter| **voter != id && is_stuck(voter)) else { return Ok(()) };
-        let mut others = status.clone();
-        others.active.retain(|voter| !is_stuck(voter));
-        controller::check_removal(&others, id).map_err(|_| {
-            Status::failed_precondition(format!(
-                "without member {id} the quorum would need member {stuck}, which is behind because its disk is full; free space \
-                 there first"
-            ))
-        })
+    /// Refuses a removal after which the quorum would need a voter that answers, but takes no entries, as on a full disk.
+    async fn check_progress(&self, before: &cairn_model::consensus::Status, id: NodeId) -> Result<(), Status> {
+        let clock = &self.0.io.clock;
+        let until = clock.now() + CATCH_UP_PATIENCE;
+        loop {
+            let now = self.0.raft.status();
+            let is_behind = |voter: &NodeId| now.matched.get(voter).is_some_and(|matched| *matched < before.commit);
+            let mut up_to_date = before.clone();
+            up_to_date.active.retain(|voter| !is_behind(voter));
+            let Some(behind) = before.active.iter().find(|voter| is_behind(voter)) else { return Ok(()) };
+            if controller::check_removal(&up_to_date, id).is_ok() {
+                return Ok(());
+            }
+            if clock.now() >= until {
+                let text = format!(
+                    "not done: without member {id} the quorum would need member {behind}, which is behind; check its free space \
+                     and its network"
+                );
+                return Err(not_done(Code::Unavailable, text));
+            }
+            clock.sleep(TICK).await;
+        }
     }
 }
 
