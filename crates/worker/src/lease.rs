@@ -21,7 +21,7 @@ use crate::{Look, Refusal, Shared, UNDERSTANDS};
 #[derive(Clone, Copy)]
 pub(crate) struct Lease {
     epoch: u64,
-    pub(crate) ends: Monotonic,
+    ends: Monotonic,
 }
 
 /// Renews the lease for as long as the worker lives.
@@ -31,9 +31,11 @@ pub(crate) async fn keep(shared: Arc<Shared>) {
     // A new cluster raises its format just after the first registration, and only then stores all of its fields.
     let mut soon = 5_u32;
     for number in 1..=u64::MAX {
-        let next = clock.now() + if soon > 0 { WORKER_RENEWAL / 5 } else { WORKER_RENEWAL };
+        let asked_at = clock.now();
+        let next = asked_at + if soon > 0 { WORKER_RENEWAL / 5 } else { WORKER_RENEWAL };
         match shared.renew(number).await {
             Ok(()) => {
+                *shared.renewed_at() = asked_at;
                 soon = soon.saturating_sub(1);
                 let _ = clock.deadline(next, shared.probes.changed.notified()).await;
             }
@@ -100,6 +102,24 @@ impl Shared {
             }
             other => Err(Refusal::Failed(format!("an answer of another kind: {other:?}"))),
         }
+    }
+
+    /// Renews the lease at once, and waits for that. A leader that answers reads may be unable to commit, as when its
+    /// followers' disks are full. A worker without a lease only reads, because it reports crashes before it registers.
+    pub(crate) async fn await_commit(&self) -> bool {
+        if self.lease().is_none() {
+            return self.desired.up_to_date().await.is_ok();
+        }
+        let asked_at = self.io.clock.now();
+        self.probes.changed.notify_one();
+        while *self.renewed_at() < asked_at {
+            self.io.clock.sleep(TICK / 10).await;
+        }
+        true
+    }
+
+    fn renewed_at(&self) -> std::sync::MutexGuard<'_, Monotonic> {
+        self.renewed_at.lock().expect("no code panics while it holds the time")
     }
 
     fn has_unreported_volumes(&self) -> bool {

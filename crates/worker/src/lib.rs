@@ -226,6 +226,8 @@ struct Shared {
     looked: Mutex<Option<Monotonic>>,
     /// When the last successful check of the cluster after a crash began.
     reached_at: Mutex<Monotonic>,
+    /// When the last successful renewal began.
+    renewed_at: Mutex<Monotonic>,
     draining: AtomicBool,
     /// The worker was removed from the cluster.
     removed: AtomicBool,
@@ -296,6 +298,7 @@ impl Worker {
             lease,
             looked,
             reached_at: Mutex::default(),
+            renewed_at: Mutex::default(),
             draining,
             removed,
             hastened,

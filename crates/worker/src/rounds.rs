@@ -8,8 +8,8 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::{Index, Token};
 use cairn_model::io::{Found, Launch, LaunchRequest};
 use cairn_model::limits::{
-    EXIT_MESSAGE_BYTES_MAX, HEALTH_CHANGES_MAX, HEALTH_PERIOD, REQUEST_TIMEOUT, TICK, TROUBLE_BYTES_MAX, WORKER_LEASE,
-    WORKER_PERIOD, WORKER_RENEWAL,
+    EXIT_MESSAGE_BYTES_MAX, HEALTH_CHANGES_MAX, HEALTH_PERIOD, REQUEST_TIMEOUT, TICK, TROUBLE_BYTES_MAX, WORKER_PERIOD,
+    WORKER_RENEWAL,
 };
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::exit::Reason;
@@ -184,11 +184,7 @@ impl Shared {
     /// Finds out whether this worker can reach a leader that commits, and records that for the next round.
     async fn check_cluster(&self) -> bool {
         let asked_at = self.io.clock.now();
-        // A leader that answers reads may be unable to commit, as when the disks of its followers are full.
-        if self.lease().is_some_and(|lease| lease.ends + 2 * WORKER_RENEWAL < asked_at + WORKER_LEASE) {
-            return false;
-        }
-        let is_reached = self.io.clock.timeout(WORKER_RENEWAL, self.desired.up_to_date()).await == Ok(Ok(()));
+        let is_reached = self.io.clock.timeout(WORKER_RENEWAL, self.await_commit()).await == Ok(true);
         if is_reached {
             *self.reached_at() = asked_at;
         }
