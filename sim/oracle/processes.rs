@@ -40,6 +40,8 @@ pub(crate) struct Process {
     /// When its program began to answer, and when it stopped doing so.
     pub(crate) answered: Option<Duration>,
     pub(crate) fell_silent: Option<Duration>,
+    /// When it first stopped answering before its shim restarted it. The cluster may act on that silence later.
+    pub(crate) crashed: Option<Duration>,
     /// When its worker first ordered a stop.
     pub(crate) stop_ordered: Option<Duration>,
     pub(crate) ended: Option<Duration>,
@@ -100,6 +102,7 @@ impl Processes {
             kill_grace,
             answered,
             fell_silent,
+            crashed: None,
             stop_ordered,
             ended,
             outcome,
@@ -110,6 +113,9 @@ impl Processes {
     pub(crate) fn set_answering(&mut self, token: Token, answers: bool) {
         let Some(process) = self.all.get_mut(&token) else { return };
         if answers {
+            if process.crashed.is_some() && process.fell_silent.take().is_some() {
+                process.answered = None;
+            }
             process.answered.get_or_insert_with(now);
         } else if process.answered.is_some() {
             process.fell_silent.get_or_insert_with(now);
@@ -128,7 +134,7 @@ impl Processes {
         {
             violations.add(RESTART, format!("attempt {} of {} was restarted", launch.token, launch.name));
         }
-        (process.answered, process.fell_silent) = (None, None);
+        process.crashed = process.crashed.or(process.fell_silent);
     }
 
     pub(crate) fn stop_ordered(&mut self, token: Token) {

@@ -156,7 +156,7 @@ fn health(
             let patience = PROBES_TO_PASS * interval + PROMPT;
             doubts.raise(HEALTH, needs, patience, format!("{name} answers, and is not healthy"));
         }
-        (false, Some(_), Some(silent)) if is_plain && instance.health_since_ms > 0 => {
+        (false, Some(_), Some(silent)) if is_plain && process.crashed.is_none() && instance.health_since_ms > 0 => {
             // A host's clock may be a fifth fast.
             if scene.now - silent < ((retries - 1) * interval).mul_f64(0.8) {
                 scene.violate(HEALTH, format!("{name} is unhealthy before {retries} probes have failed"));

@@ -144,7 +144,8 @@ fn has_cause(
     if scene.truth.may_have_flickered(from) && scene.assigned().any(|(other, _)| is_original(other)) {
         return Ok(true);
     }
-    Ok(!is_current || is_rolling || depends_on_others || was_ordered || was_disturbed || process.fell_silent.is_some())
+    let was_silent = process.crashed.or(process.fell_silent).is_some();
+    Ok(!is_current || is_rolling || depends_on_others || was_ordered || was_disturbed || was_silent)
 }
 
 /// An attempt was restarted because it was unhealthy.
@@ -155,7 +156,8 @@ fn check_restart(scene: &Scene<'_>, task: &Task, attempt: &Attempt) {
         return;
     };
     let after = options.health.unwrap_or_default().restart_after_ms.map_or(RESTART_AFTER, Duration::from_millis);
-    let hung = process.stop_ordered.or(process.ended).zip(process.fell_silent).map(|(end, at)| end.saturating_sub(at));
+    let silent = process.crashed.or(process.fell_silent);
+    let hung = process.stop_ordered.or(process.ended).zip(silent).map(|(end, at)| end.saturating_sub(at));
     // The leader's clock may be a fifth fast.
     if after.is_zero() || hung.is_none_or(|hung| hung < after.mul_f64(0.8)) {
         let what = format!("{} was restarted after hanging for {hung:?}, not {after:?}", title(task, attempt));
