@@ -542,7 +542,7 @@ impl Journal {
         if let Some(bytes) = journal.read_on(READ)? {
             tracing::warn!(
                 bytes,
-                "discarding the incomplete last batch of the log: a torn write, as after a power loss"
+                "the log ends in an unreadable batch: a torn write, as after a power loss, or damage"
             );
         }
         if journal.newest.is_none() && begin > 0 {

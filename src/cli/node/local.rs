@@ -42,7 +42,9 @@ impl LocalTasks {
             return Ok(());
         };
         let numbered = attempts.iter().find(|attempt| attempt.token.to_string() == wanted);
-        let Some(attempt) = numbered.or_else(|| attempts.iter().rfind(|attempt| attempt.name == wanted)) else {
+        let named = attempts.iter().filter(|attempt| attempt.name == wanted);
+        let live_or_newest = named.max_by_key(|attempt| matches!(attempt.state, State::Running(_) | State::Restarting));
+        let Some(attempt) = numbered.or(live_or_newest) else {
             return Err(Failure::Refused(format!("{dir} has no attempt {wanted:?}; without --logs they are listed")));
         };
         let mut offset = 0;

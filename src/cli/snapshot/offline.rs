@@ -55,8 +55,8 @@ pub struct Salvage {
     /// has acknowledged it
     #[arg(long, value_name = "INDEX[:NUMBER]")]
     skip: Vec<Position>,
-    /// Use the last checkpoint alone, if the log is damaged. All later changes are lost; after an orderly stop there
-    /// are none
+    /// Use the last checkpoint alone, if the log is damaged. All later changes are lost. A member that was up to date
+    /// at an orderly stop has none
     #[arg(long, conflicts_with = "skip")]
     state_only: bool,
     /// Save every row that decodes, although the state file is damaged beyond repair. What may be wrong or missing is listed
@@ -170,6 +170,7 @@ impl Salvage {
 
     fn open(&self, copy: &Arc<dyn Disk>) -> Result<salvage::Salvage, Fault> {
         if self.state_only {
+            tell!("warning: --state-only leaves out the writes after the last checkpoint, also acknowledged ones");
             return salvage::Salvage::of_state(copy);
         }
         match salvage::Salvage::open(copy) {
