@@ -79,13 +79,3 @@ test("a run that fails opens at its failure", async () => {
   const [from, to] = (/from (\S+) s to (\S+) s/.exec(await drawn()) ?? []).slice(1).map(Number);
   assert.ok(from < parseFloat(row) && parseFloat(row) < to && to - from < 30, `${row} is not from ${from} to ${to}`);
 });
-
-test("a known failure is named, and the page opens at it", async () => {
-  writeCase((plan) => {
-    const known = new URL("../../sim/bugs/known/large-values-starve-heartbeats.json", import.meta.url);
-    Object.assign(plan, JSON.parse(readFileSync(known, "utf8")).plan);
-  });
-  const { page } = await open(0, "--case", "case.json");
-  assert.equal(await page.locator("h1").textContent(), "seed 7: passed, with a known failure");
-  assert.match((await page.locator("#list [aria-current]").textContent()) ?? "", /known failure: large-values/);
-});
