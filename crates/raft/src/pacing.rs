@@ -96,9 +96,12 @@ impl Pacing {
                 self.rests_until = now + took.min(REST_MAX);
             }
         }
-        let is_over = |to: &NodeId, it: &mut Delayed| {
+        // It does not matter that a waiting follower gets ahead for a moment, by acknowledging an earlier entry first.
+        let served = status.active.iter().filter(|id| status.voters.contains(id) && !self.delayed.contains_key(id));
+        let lacks_quorum = status.joint || served.count() < status.voters.len() / 2;
+        let is_over = |_: &NodeId, it: &mut Delayed| {
             let is_full = it.messages.len() >= PEER_QUEUE_MAX / 2;
-            it.index <= status.commit || it.until <= now || is_full || !is_spare(*to, status)
+            it.index <= status.commit || it.until <= now || is_full || lacks_quorum
         };
         self.delayed.extract_if(.., is_over).flat_map(|(_, it)| it.messages).collect()
     }
@@ -219,6 +222,15 @@ mod tests {
             let released = pacing.on_status(&leader(commit), at(now));
             assert_eq!(Vec::from_iter(released.iter().map(|it| (it.to, it.index))), [(2, 1), (2, 2)]);
         }
+    }
+
+    #[test]
+    fn a_late_acknowledgement_does_not_end_a_head_start() {
+        let mut pacing = Pacing::default();
+        assert!(pacing.pass(append(2, 3, 4 * MB), &leader(1), at(0)).is_none());
+        let mut status = leader(1);
+        status.matched.insert(NodeId(2), Index(2));
+        assert!(pacing.on_status(&status, at(1)).is_empty());
     }
 
     #[test]
