@@ -402,7 +402,7 @@ impl ClusterService {
             // the voter answers, or until Raft has given it up too.
             controller::check_removal(&status, id)
                 .map_err(|why| not_done(Code::Unavailable, format!("not done: {why}")))?;
-            self.check_progress(&status, id).await?;
+            self.check_progress(&status, id, asker.deadline).await?;
         }
         if id == status.id {
             self.0
@@ -423,9 +423,15 @@ impl ClusterService {
     }
 
     /// Refuses a removal after which the quorum would need a voter that answers, but takes no entries, as on a full disk.
-    async fn check_progress(&self, before: &cairn_model::consensus::Status, id: NodeId) -> Result<(), Status> {
+    async fn check_progress(
+        &self,
+        before: &cairn_model::consensus::Status,
+        id: NodeId,
+        deadline: Monotonic,
+    ) -> Result<(), Status> {
         let clock = &self.0.io.clock;
-        let until = clock.now() + CATCH_UP_PATIENCE;
+        // The refusal must arrive in time, or the caller would not know the outcome.
+        let until = clock.now() + CATCH_UP_PATIENCE.min(deadline.since(clock.now()) / 2);
         loop {
             let now = self.0.raft.status();
             let is_behind = |voter: &NodeId| now.matched.get(voter).is_some_and(|matched| *matched < before.commit);
@@ -442,7 +448,7 @@ impl ClusterService {
                 );
                 return Err(not_done(Code::Unavailable, text));
             }
-            clock.sleep(TICK).await;
+            clock.sleep_until(until.min(clock.now() + TICK)).await;
         }
     }
 }
