@@ -74,7 +74,7 @@ fn make_image(lab: &Lab) {
         HUB,
         "pg=/usr/lib/postgresql/15; mkdir -p top/var/lib/nginx
          programs=\"/usr/sbin/nginx $pg/bin/postgres $pg/bin/initdb $pg/bin/psql $pg/bin/pg_isready\"
-         libraries=$(ldd $programs | grep -o '/[^ ]* (' | tr -d ' (' | sort -u)
+         libraries=$(LD_LIBRARY_PATH=/lib/$(uname -m)-linux-gnu ldd $programs | grep -o '/[^ ]* (' | tr -d ' (' | sort -u)
          cp -rL --parents $programs $libraries $pg/lib/plpgsql.so $pg/lib/dict_snowball.so /usr/share/postgresql/15 /usr/share/zoneinfo/UTC top
          umoci insert --image oci:base top /",
     );
