@@ -259,7 +259,7 @@ impl Shim {
                         };
                         (self.pause, self.started) = (Some((pause, exit)), None);
                         (dir.crashed_at, dir.frozen_at, dir.health) = (Some(now), None, Pause::health());
-                        ledger.processes().set_answering(dir.launch.token, false);
+                        ledger.processes().crashed(dir.launch.token);
                         if !dir.launch.ports.is_empty() {
                             served.update(dir.launch.token, false, "");
                         }

@@ -40,7 +40,7 @@ pub(crate) struct Process {
     /// When its program began to answer, and when it stopped doing so.
     pub(crate) answered: Option<Duration>,
     pub(crate) fell_silent: Option<Duration>,
-    /// When it first stopped answering before its shim restarted it. The cluster may act on that silence later.
+    /// When it stopped answering before its first exit. The cluster may act on that silence after a restart.
     pub(crate) crashed: Option<Duration>,
     /// When its worker first ordered a stop.
     pub(crate) stop_ordered: Option<Duration>,
@@ -122,6 +122,14 @@ impl Processes {
         }
     }
 
+    /// A program has exited, and its shim may restart it.
+    pub(crate) fn crashed(&mut self, token: Token) {
+        self.set_answering(token, false);
+        if let Some(process) = self.all.get_mut(&token) {
+            process.crashed = process.crashed.or(process.fell_silent);
+        }
+    }
+
     /// A shim starts its program again.
     pub(crate) fn restarted(&mut self, launch: &Launch, orders: &Orders, violations: &Violations) {
         let Some(process) = self.all.get_mut(&launch.token) else { return };
@@ -134,7 +142,6 @@ impl Processes {
         {
             violations.add(RESTART, format!("attempt {} of {} was restarted", launch.token, launch.name));
         }
-        process.crashed = process.crashed.or(process.fell_silent);
     }
 
     pub(crate) fn stop_ordered(&mut self, token: Token) {

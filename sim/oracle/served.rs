@@ -122,6 +122,10 @@ impl Served<'_> {
 
     /// A program has found `found` on its volume, and has written its token there.
     pub(crate) fn rewrote(&self, launch: &Launch, found: u64) {
+        // Its shim has restarted it. Its worker may be cut off or removed, and its name may be another attempt's by now.
+        if found == launch.token.0 {
+            return;
+        }
         let inner = &mut *self.lock();
         let before = inner.data.insert(launch.name.clone(), (launch.volume.clone(), launch.token.0));
         let is_gone = |volume: &String| *volume != launch.volume && inner.deleted.contains(volume);
