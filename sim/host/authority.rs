@@ -35,7 +35,7 @@ pub(crate) struct Books {
     /// The server that is to be killed in the middle of its call.
     pub(crate) victim: Option<usize>,
     pub(crate) violations: Vec<String>,
-    /// The orders whose URL a server has got, and that no server has polled.
+    /// The accounts and orders that a server has got, and that no server has used since.
     pub(crate) unpolled: BTreeSet<String>,
     pub(crate) failed_validations: Vec<String>,
     /// The host and the time of each certificate.
@@ -151,10 +151,13 @@ impl Issuer for SimIssuer {
 
     async fn register(&self, _: &AcmeSettings) -> Result<Registration, IssuerError> {
         let thumbprint = format!("account{}", self.authority.now_ms());
-        self.reply("", Registration { credentials: thumbprint.clone(), thumbprint }).await
+        let registration = self.reply("", Registration { credentials: thumbprint.clone(), thumbprint }).await?;
+        self.authority.books().unpolled.insert(registration.credentials.clone());
+        Ok(registration)
     }
 
-    async fn order(&self, _: Account<'_>, host: &str) -> Result<String, IssuerError> {
+    async fn order(&self, account: Account<'_>, host: &str) -> Result<String, IssuerError> {
+        self.authority.books().unpolled.remove(account.credentials);
         let url = self.authority.books().orders.len().to_string();
         self.authority.books().orders.push(None);
         let url = self.reply(host, url).await?;

@@ -139,7 +139,7 @@ impl Drill {
         let mut polls = seconds / 2;
         while polls > 0 {
             polls -= 1;
-            // A leader was replaced before it had stored its order. That costs the host an attempt.
+            // A leader was replaced before it had stored its account or its order. That costs an attempt.
             if polls == 0 && !std::mem::take(&mut self.authority.books().unpolled).is_empty() {
                 polls = SECOND_BACKOFF.as_secs() / 2;
             }
