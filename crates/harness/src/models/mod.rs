@@ -72,7 +72,9 @@ impl Models {
         let may_write = command.session.is_some()
             || head.audit_records != before.audit_records
             || head.cluster_time_ms != before.cluster_time_ms && head.events != before.events;
-        if refusal.is_some() && !may_write && !catches_up(kind) {
+        // A namespace that stores too much loses ended runs first, and may be too full all the same.
+        let has_evicted = matches!(refusal, Some(rejection::Kind::Limit(_))) && head.runs_ended < before.runs_ended;
+        if refusal.is_some() && !may_write && !has_evicted && !catches_up(kind) {
             let is_same = (head.rows_digest, head.revision) == (before.rows_digest, before.revision);
             demand(is_same, "a refused command changes nothing", || format!("it was refused with {refusal:?}"))?;
         }
