@@ -66,7 +66,8 @@ async fn answer(shared: Arc<Shared>, handler: ProxyPre<Instance>, request: Reque
 
 /// A body that is merely dropped with its store would reach the client as a complete one.
 fn abort_bodies(instance: &mut Instance) {
-    for body in instance.table.iter_mut().filter_map(|entry| entry.downcast_mut::<HostOutgoingBody>()) {
+    for (_, mut entry) in instance.table.iter_mut() {
+        let Some(body) = entry.entry_mut().downcast_mut::<HostOutgoingBody>() else { continue };
         std::mem::replace(body, HostOutgoingBody::new(StreamContext::Response, None, 1, 1).0).abort();
     }
 }

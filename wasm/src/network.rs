@@ -30,7 +30,9 @@ impl LazyClient {
         self.0.get_or_init(|| {
             let mut roots = rustls::RootCertStore::empty();
             roots.add_parsable_certificates(authorities());
-            let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+            #[expect(deprecated, reason = "ring has no post-quantum algorithms, but builds much faster than aws-lc")]
+            let provider = rustls::crypto::ring::default_provider();
+            let tls = rustls::ClientConfig::builder_with_provider(Arc::new(provider));
             let tls = tls.with_safe_default_protocol_versions().expect("ring has them").with_root_certificates(roots);
             let mut tcp = HttpConnector::new();
             tcp.enforce_http(false);
