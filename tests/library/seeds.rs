@@ -108,9 +108,11 @@ fn a_plan_shrinks_to_what_it_takes() {
         let report = case.run(Mode::default());
         report.verdict == Verdict::Passed && report.leaders >= 3
     };
+    // It runs 150 times, so it must be a short one.
+    let is_short = |case: &Case| case.run(Mode::default()).trace.1 < 20_000;
     let case = (0..)
         .map(|seed| Case::of_seed(seed, Mode::default()))
-        .find(|case| case.plan.faults.len() >= 6 && shows(case))
+        .find(|case| case.plan.faults.len() >= 6 && is_short(case) && shows(case))
         .unwrap();
     let small = shrink(case, &shows, &|tried| tried < 150, &mut |_, _| {});
     let Plan { faults, clients, submitters, operations, tasks, weather, .. } = small.plan.clone();
