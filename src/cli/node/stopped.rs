@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cairn_cli::access::Access;
 use cairn_cli::{Failure, say};
-use cairn_drivers::storage::data_dir::is_in_use;
+use cairn_drivers::storage::data_dir::stays_in_use;
 use cairn_model::error::{Context, Fault};
 use cairn_model::io::Topology;
 use cairn_model::io::{Clock, Launcher};
@@ -84,7 +84,7 @@ impl StopTasks {
         let data_dir =
             self.data_dir.or(configured).ok_or_else(|| Failure::usage("the configuration has no data_dir"))?;
         let dir = data_dir.display();
-        if is_in_use(&data_dir) {
+        if stays_in_use(&data_dir) {
             return Err(Failure::Refused(format!(
                 "a node runs in {dir}, and would start its tasks again; stop it first"
             )));

@@ -7,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use cairn_model::consensus::{LOG_END_FILE, LOG_FILE};
 use cairn_model::error::{Context, Fault};
@@ -17,6 +18,10 @@ use super::platform;
 
 /// The lock file that gives one process ownership of the directory.
 const LOCK: &str = "lock";
+/// How long a lock may outlive its node. A child that the node was starting shares its files until that has executed its
+/// program, even if the node is killed meanwhile.
+const UNLOCK_WAIT: Duration = Duration::from_secs(2);
+const UNLOCK_POLL: Duration = Duration::from_millis(10);
 /// The file of [`Disk::set_note`].
 const NOTE: &str = "applying";
 /// The path of etcd's database, relative to its data directory and to the `member` subdirectory.
@@ -37,7 +42,7 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Locks `dir`, creating it if needed.
+    /// Locks `dir`, creating it if needed. It waits up to two seconds for the lock of a node that has just ended.
     ///
     /// # Errors
     /// The directory cannot be created or written, another node has locked it, or it is etcd's.
@@ -52,7 +57,7 @@ impl DataDir {
         }
         make_durably(dir).context(|| say("make"))?;
         let lock = writable().open(dir.join(LOCK)).context(|| say("write to"))?;
-        match lock.try_lock() {
+        match lock_when_free(&lock) {
             Ok(()) => Ok(Self {
                 dir: dir.to_owned(),
                 label: dir.display().to_string(),
@@ -74,7 +79,7 @@ impl DataDir {
     #[doc(hidden)]
     pub fn copy_member(&mut self, from: &Path) -> io::Result<()> {
         let lock = File::open(from.join(LOCK));
-        if lock.as_ref().is_ok_and(|lock| matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock))) {
+        if lock.as_ref().is_ok_and(|lock| matches!(lock_when_free(lock), Err(fs::TryLockError::WouldBlock))) {
             return Err(io::Error::other("a node is using it; stop that node, or run `cairn snapshot save`"));
         }
         self.label = format!("the copy of {}", from.display());
@@ -122,6 +127,22 @@ fn copy_readable(mut source: &File, mut copy: &File) -> io::Result<()> {
 pub fn is_in_use(dir: &Path) -> bool {
     let lock = File::options().write(true).open(dir.join(LOCK));
     lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)))
+}
+
+/// Like [`is_in_use`], but waits for the lock of a node that has just ended.
+pub fn stays_in_use(dir: &Path) -> bool {
+    let lock = File::options().write(true).open(dir.join(LOCK));
+    lock.is_ok_and(|lock| matches!(lock_when_free(&lock), Err(fs::TryLockError::WouldBlock)))
+}
+
+fn lock_when_free(lock: &File) -> Result<(), fs::TryLockError> {
+    let began = Instant::now();
+    loop {
+        match lock.try_lock() {
+            Err(fs::TryLockError::WouldBlock) if began.elapsed() < UNLOCK_WAIT => std::thread::sleep(UNLOCK_POLL),
+            result => return result,
+        }
+    }
 }
 
 /// Creates a directory and its parents, and syncs them so that they survive a power failure.
@@ -236,5 +257,22 @@ impl Disk for DataDir {
 
     fn describe(&self) -> String {
         self.label.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn a_lock_that_only_a_child_of_the_ended_node_holds_stops_no_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = DataDir::open(dir.path()).unwrap();
+        let mut child = Command::new("sleep").arg("0.1").stdin(node.lock.try_clone().unwrap()).spawn().unwrap();
+        drop(node);
+        DataDir::open(dir.path()).unwrap();
+        child.wait().unwrap();
     }
 }
