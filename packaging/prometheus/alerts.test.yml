@@ -142,6 +142,7 @@ tests:
       - { series: 'cairn_problem{job="backup_repository",instance="n1",kind="backup_repository",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="path_broken",instance="n1",kind="path_broken",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="port_moved",instance="n1",kind="port_moved",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="drop_unconfirmed",instance="n1",kind="drop_unconfirmed",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="route_unserved",instance="n1",kind="route_unserved",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="route_certificate",instance="n1",kind="route_certificate",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="worker_offline",instance="n1",kind="worker_offline",name="x"}', values: 1x30 }
@@ -280,6 +281,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: port_moved, name: x }
             exp_annotations: { summary: "A fixed port of x has left its worker." }
+      - alertname: CairnDropUnconfirmed
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: drop_unconfirmed, name: x }
+            exp_annotations: { summary: "A deploy has ended a route or the backups of x without a confirmation." }
       - alertname: CairnRouteUnserved
         eval_time: 20m
         exp_alerts:

@@ -115,6 +115,11 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations: { summary: "A fixed port of {{ $labels.name }} has left its worker." }
+      - alert: CairnDropUnconfirmed
+        expr: max by (job, name) (cairn_problem{kind="drop_unconfirmed"})
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "A deploy has ended a route or the backups of {{ $labels.name }} without a confirmation." }
       - alert: CairnRouteUnserved
         expr: max by (job, name) (cairn_problem{kind="route_unserved"})
         for: 2m

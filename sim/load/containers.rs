@@ -183,8 +183,12 @@ async fn perform(
         }
         Verb::Restart => client.control_job(name, control_job::Verb::Restart).await.map(drop),
         Verb::Revert => {
-            let revert =
-                RevertJob { name: name.into(), version: rng.range(0, 3), migrates: rng.chance(500), replaces: None };
+            let revert = RevertJob {
+                name: name.into(),
+                version: rng.range(0, 3),
+                migrates: rng.chance(500),
+                ..RevertJob::default()
+            };
             client.revert_job(revert).await.map(drop)
         }
         Verb::Stop => client.stop_job(name, false).await.map(drop),

@@ -2,72 +2,28 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod team;
+
 use cairn_control::problems::Findings;
 use cairn_model::limits::{BLOB_RESERVATION, REPLIES_BYTES_MAX};
 use cairn_model::problems::Kind;
-use cairn_model::proto::descriptors;
-use cairn_model::proto::v1::{Run, RunState, reply};
-use cairn_model::rules::auth::Principal;
+use cairn_model::proto::v1::{Run, RunState};
 use cairn_model::rules::namespace::quota::STORE_DEFAULT;
 use cairn_model::time::ClusterTime;
 use cairn_state::format::NEWEST;
 use cairn_state::{command, job, namespace, service, workflow};
-use prost_reflect::DynamicMessage;
 use serde_json::{Value, json};
 
-/// A state with the namespace `a`, whose role `a` has a token and may write all keys.
-struct Cluster(cairn_harness::Cluster);
-
-fn team() -> String {
-    Principal::Token { id: 1, role: "a" }.name()
-}
+use self::team::{Cluster, assert_refused, team};
 
 /// About so many bytes of JSON, in base64.
 fn value(bytes: usize) -> String {
     "MTEx".repeat(bytes / 3)
 }
 
-#[track_caller]
-fn assert_refused(outcome: Result<(), String>, why: &str) {
-    assert!(outcome.as_ref().is_err_and(|it| it.contains(why)), "{outcome:?}");
-}
-
 impl Cluster {
-    fn new(format: u32, mut row: Value) -> Self {
-        let mut it = Self(cairn_harness::Cluster::new(format));
-        row["name"] = json!("a");
-        row["drivers"] = json!(["process"]);
-        let all = json!({"permType": 2, "key": "AA==", "range_end": "AA=="});
-        for command in [
-            json!({"set_credential_key": {"key": "A".repeat(43) + "="}}),
-            json!({"change_access": {"create_namespace": row}}),
-            json!({"change_auth": {"add_role": {"name": "a"}}}),
-            json!({"change_auth": {"grant_permission": {"name": "a", "perm": all}}}),
-            json!({"change_access": {"grant": {"namespace": "a", "role": "a", "permissions": [2]}}}),
-            json!({"change_access": {"create_token": {"role": "a"}}}),
-        ] {
-            it.root(command).unwrap();
-        }
-        it
-    }
-
     fn bounded(store_quota: Value) -> Self {
         Self::new(NEWEST, json!({"store_quota": store_quota}))
-    }
-
-    fn send(&mut self, user: &str, mut command: Value) -> Result<(), String> {
-        command["user"] = json!(user);
-        let command =
-            DynamicMessage::deserialize(descriptors().get_message_by_name("cairn.v1.Command").unwrap(), command)
-                .unwrap();
-        match self.0.execute_command(&command.transcode_to().unwrap()) {
-            reply::Kind::Rejection(it) => Err(command::reject(&it).unwrap().to_string()),
-            _ => Ok(()),
-        }
-    }
-
-    fn root(&mut self, command: Value) -> Result<(), String> {
-        self.send("root", command)
     }
 
     fn put(&mut self, name: &str, count: u32, cpu_milli: u64, options: Value) -> Result<(), String> {

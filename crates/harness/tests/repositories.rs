@@ -339,3 +339,23 @@ fn backups_that_keep_failing_do_not_extend_the_deadline_of_an_update() {
     let job = cairn_state::job::find(&cluster.0.view().1, "db").unwrap().unwrap();
     assert_eq!(job.status.unwrap_or_default().halted, "no progress within 300 s: db/backup-0 failed: its words");
 }
+
+#[test]
+fn a_put_can_end_the_wait_of_an_update_for_its_backup() {
+    for (format, is_skipped) in [(BACKUPS, false), (NEWEST, true)] {
+        let mut cluster = Cluster::new(format);
+        cluster.deploy("db", 1, "/nas");
+        let step = json!({"task": {"command": ["db", "2"]}, "options": {"volumes": ["data"]}});
+        let env = json!([{"name": "RESTIC_PASSWORD", "value": "p"}]);
+        let backup = json!({"repository": "/nas", "precedes_updates": true, "env": env});
+        let spec = json!({"name": "db", "steps": [step], "service": {"count": 1}, "backup": backup});
+        let waits = |cluster: &Cluster| {
+            let job = cairn_state::job::find(&cluster.0.view().1, "db").unwrap().unwrap();
+            job.rollout.unwrap().backup_after.is_some()
+        };
+        cluster.send(json!({"put_job": {"spec": spec}})).unwrap();
+        assert!(waits(&cluster));
+        cluster.send(json!({"put_job": {"spec": spec, "skips_backup": true}})).unwrap();
+        assert_eq!(waits(&cluster), !is_skipped, "format {format}");
+    }
+}

@@ -85,7 +85,7 @@ impl Cluster {
                 || self.own().filter_map(|(_, spec)| options(spec)?.image()).any(|used| used.name == image.name)
         });
         if !self.is_old && self.stored_row.as_ref() != Some(&row) {
-            self.client.execute(Kind::PutProject(PutProject { project: Some(row), deletes: false })).await?;
+            self.client.execute(Kind::PutProject(PutProject { project: Some(row), ..PutProject::default() })).await?;
         }
         Ok(())
     }
@@ -288,7 +288,9 @@ impl Cluster {
         }
         // Volumes without a row would be taken for those of a project of 0.4.
         let row = v1::Project { has_docker_defaults: false, images: Vec::new(), ..stored.clone() };
-        self.client.execute(Kind::PutProject(PutProject { project: Some(row), deletes: !has_data })).await?;
+        self.client
+            .execute(Kind::PutProject(PutProject { project: Some(row), deletes: !has_data, deploy: String::new() }))
+            .await?;
         Ok(())
     }
 

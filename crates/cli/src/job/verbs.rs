@@ -64,7 +64,13 @@ pub(super) async fn revert(
         return run_tracked(connection, spec, Some(job.version), &Vec::new(), tracking).await;
     }
     let after = rollout::newest_event(&client, name).await?;
-    let revert = RevertJob { name: name.into(), version: version.unwrap_or(0), migrates, replaces: Some(job.version) };
+    let revert = RevertJob {
+        name: name.into(),
+        version: version.unwrap_or(0),
+        migrates,
+        replaces: Some(job.version),
+        deploy: String::new(),
+    };
     let done = client.revert_job(revert).await?;
     let goal = Goal::of_put(done.changed, job.stopped);
     tracking.record(&client, cairn_jobs::deploy::change(&job.name, &reply, done, Some(goal))).await;

@@ -7,6 +7,7 @@ mod backups;
 mod damage;
 mod jobs;
 mod namespaces;
+mod projects;
 mod routes;
 mod runs;
 mod tokens;
@@ -45,6 +46,7 @@ impl Findings {
         tokens::examine(head, rows, now, &mut findings)?;
         workers::examine(head, rows, &mut findings)?;
         jobs::examine(head, rows, now, &mut findings)?;
+        projects::examine(rows, &mut findings)?;
         runs::examine(head, rows, now, &mut findings)?;
         if cairn_state::restore::is_held(head) {
             // No worker is registered and nothing is placed, for this one reason.

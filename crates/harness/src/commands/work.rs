@@ -160,7 +160,18 @@ pub(crate) fn put_job(it: &Source<'_, '_>) -> PutJob {
     };
     let spec = JobSpec { name, ..spec };
     let backup = (cairn_model::rules::backup::has_volumes(&spec) && !it.one_in(4)).then(|| backup_policy(it));
-    PutJob { spec: Some(JobSpec { backup, ..spec }), deploy: it.rarely(12, || it.text(&["1", "2"])), ..default() }
+    PutJob {
+        spec: Some(JobSpec { backup, ..spec }),
+        deploy: deploy_id(it),
+        skips_backup: it.one_in(8),
+        port_homes: it.rarely(8, || vec![it.below(6), it.below(6)]),
+        ..default()
+    }
+}
+
+/// Mostly none.
+fn deploy_id(it: &Source<'_, '_>) -> String {
+    it.rarely(12, || it.text(&["1", "2"]))
 }
 
 fn backup_policy(it: &Source<'_, '_>) -> BackupPolicy {
@@ -305,7 +316,9 @@ pub(crate) fn change_routes(it: &Source<'_, '_>) -> ChangeRoutes {
 }
 
 pub(crate) fn put_project(it: &Source<'_, '_>) -> PutProject {
-    PutProject { project: Some(Project { name: it.text(&["shop", "team:shop"]), ..default() }), deletes: it.one_in(3) }
+    let dropped = UnconfirmedDrop { job: name(it), route: it.text(&["", "a.test"]) };
+    let project = Project { name: it.text(&["shop", "team:shop"]), unconfirmed_drops: vec![dropped], ..default() };
+    PutProject { project: Some(project), deletes: it.one_in(3), deploy: deploy_id(it) }
 }
 
 pub(crate) fn change_deploy(it: &Source<'_, '_>) -> cairn_model::proto::v1::ChangeDeploy {
@@ -352,7 +365,13 @@ pub(crate) fn stop_job(it: &Source<'_, '_>) -> StopJob {
 }
 
 pub(crate) fn revert_job(it: &Source<'_, '_>) -> RevertJob {
-    RevertJob { name: name(it), version: it.below(2) * it.below(4), migrates: it.one_in(3), replaces: None }
+    RevertJob {
+        name: name(it),
+        version: it.below(2) * it.below(4),
+        migrates: it.one_in(3),
+        replaces: None,
+        deploy: deploy_id(it),
+    }
 }
 
 pub(crate) fn control_job(it: &Source<'_, '_>) -> ControlJob {

@@ -12,3 +12,7 @@ pub const MORE_VOLUMES_MAX: usize = 24;
 pub const HOST_PATHS_MAX: usize = 32;
 /// One of those.
 pub const HOST_PATH_BYTES_MAX: usize = 255;
+/// The deploys of a project that `compose revert` can undo.
+pub const PROJECT_CHECKPOINTS_MAX: usize = 10;
+/// The bytes of those checkpoints. The newest is kept even beyond this.
+pub const PROJECT_CHECKPOINTS_BYTES_MAX: usize = PROJECT_BYTES_MAX / 4;

@@ -79,6 +79,7 @@ named! {
         PortMoved = "port_moved",
         RouteUnserved = "route_unserved",
         RouteCertificate = "route_certificate",
+        DropUnconfirmed = "drop_unconfirmed",
         TasksWait = "tasks_wait",
         RunsStuck = "runs_stuck",
         RunsWithoutHost = "runs_without_host",

@@ -20,6 +20,10 @@ use crate::wire::Wire as _;
 
 /// The variables that give restic its password.
 pub const PASSWORD_VARIABLES: [&str; 3] = ["RESTIC_PASSWORD", "RESTIC_PASSWORD_FILE", "RESTIC_PASSWORD_COMMAND"];
+/// The variable with a private key, as `ssh-keygen` writes it.
+pub const SSH_KEY_VARIABLE: &str = "SSH_PRIVATE_KEY";
+/// The variable with lines of a `known_hosts` file, as `ssh-keyscan` prints them.
+pub const SSH_HOSTS_VARIABLE: &str = "SSH_KNOWN_HOSTS";
 /// Before format 10: the exit status of a task that has stored its backup, and could not delete the old ones.
 pub const NOT_PRUNED: i32 = 4;
 

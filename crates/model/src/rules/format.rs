@@ -112,6 +112,9 @@ pub const DISCARDED_PREPARATIONS: u32 = 10;
 pub const RELAYED_WORKERS: u32 = 10;
 /// Members keep a second copy of their vote, and a leader sends a member the entries that its log has lost.
 pub const LOG_RECOVERY: u32 = 10;
+/// The first format in which a project keeps its checkpoints and unconfirmed drops, an update can skip its backup, a fixed
+/// port passes from job to job, and a deployer can put a route back.
+pub const PLANNED_DEPLOYS: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -108,6 +108,9 @@ fn circle(steps: &[JobStep]) -> Option<String> {
 pub fn check_put(put: &v1::PutJob) -> Result<(), Reject> {
     let spec = check_spec(put.spec.as_ref())?;
     spec.backup.iter().try_for_each(super::backup::check_new_policy)?;
+    if put.port_homes.len() > crate::limits::INSTANCES_MAX as usize {
+        return invalid("port_homes", format!("{}; at most {}", put.port_homes.len(), crate::limits::INSTANCES_MAX));
+    }
     if let Some(service) = spec.service.as_ref().filter(|service| !service.rule.is_empty())
         && let Err(why) = super::route::rule::parse(&service.rule)
     {

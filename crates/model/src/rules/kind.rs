@@ -175,7 +175,7 @@ use self::Visibility::Visible;
         Kind::RaiseFormat(_)     => row(Leader,                                    Growth::None,  Applied, Single,  LONG,            Hidden,  1),
         Kind::SetCalendar(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  4),
         Kind::PutJob(put)        => row(User,                                      of_put(put),   Applied, Single,  SHORT,           Visible, of_job(put)),
-        Kind::RevertJob(_)       => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 8),
+        Kind::RevertJob(it)      => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, of_revert(it)),
         Kind::StopJob(stop)      => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, of_stop(stop)),
         Kind::StartJobRun(_)     => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  4),
         Kind::ReportHealth(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  5),
@@ -204,7 +204,7 @@ use self::Visibility::Visible;
         Kind::ReportReturn(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  9),
         Kind::ChangeRestore(_)   => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::ChangeRoutes(_)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
-        Kind::PutProject(it)     => row(User,                                     of_project(it), Applied, Single,  SHORT,           Visible, 9),
+        Kind::PutProject(it)     => row(User,                                     of_project(it), Applied, Single,  SHORT,           Visible, format_of_project(it)),
         Kind::ChangeDeploy(_)    => row(User,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::AllowPath(_)       => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 9),
         Kind::SetSuspicions(_)   => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Visible, 9),
@@ -241,6 +241,7 @@ fn of_job(put: &PutJob) -> u32 {
         || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
         () if spec.backup.iter().any(|policy| address::has_placeholders(&policy.repository)) => format::REPOSITORIES,
+        () if put.skips_backup || !put.port_homes.is_empty() => format::PLANNED_DEPLOYS,
         () if !put.deploy.is_empty() => format::DEPLOYS,
         () if !super::route::of(spec).is_empty() => format::ROUTES,
         () if spec.service.as_ref().is_some_and(service::needs_projects) => format::PROJECTS,
@@ -270,6 +271,21 @@ fn of_secret(change: &ChangeSecret) -> Growth {
 
 fn of_project(put: &crate::proto::v1::PutProject) -> Growth {
     if put.deletes { Growth::None } else { Growth::Tasks }
+}
+
+fn format_of_project(put: &crate::proto::v1::PutProject) -> u32 {
+    let has_history = |it: &crate::proto::v1::Project| {
+        it.is_unsettled || !it.checkpoints.is_empty() || !it.unconfirmed_drops.is_empty()
+    };
+    if !put.deploy.is_empty() || put.project.iter().any(has_history) {
+        format::PLANNED_DEPLOYS
+    } else {
+        format::PROJECTS
+    }
+}
+
+fn of_revert(revert: &crate::proto::v1::RevertJob) -> u32 {
+    if revert.deploy.is_empty() { format::RELEASES } else { format::PLANNED_DEPLOYS }
 }
 
 fn of_status(set: &SetWorkerStatus) -> u32 {

@@ -31,12 +31,13 @@ impl Client {
         replaces: Option<u64>,
         deploy: &str,
     ) -> Result<PutJobReply, ClientError> {
-        let put = Kind::PutJob(PutJob {
-            spec: Some(spec),
-            replaces,
-            knows_format: cairn_model::rules::format::NEWEST,
-            deploy: deploy.into(),
-        });
+        self.put_job_with(PutJob { spec: Some(spec), replaces, deploy: deploy.into(), ..PutJob::default() }).await
+    }
+
+    /// Like [`Self::put_job`], with all options.
+    #[doc(hidden)]
+    pub async fn put_job_with(&self, put: PutJob) -> Result<PutJobReply, ClientError> {
+        let put = Kind::PutJob(PutJob { knows_format: format::NEWEST, ..put });
         self.check_understood(&put).await?;
         match self.execute(put).await? {
             reply::Kind::PutJob(reply) => Ok(reply),

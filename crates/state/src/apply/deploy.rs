@@ -121,11 +121,13 @@ fn finish(
     ENDED_DEPLOYS.put(&mut apply.rows, key, deploy)
 }
 
-/// Refuses a change of a job that belongs to a deploy which is not running.
+/// Refuses a change of a job or a project that belongs to a deploy which is not running.
 pub(crate) fn refusal<'a>(apply: &Apply<'_>, kind: &'a Kind) -> Result<Option<Refusal<'a>>, Fault> {
     let id = match kind {
         Kind::PutJob(put) if !put.deploy.is_empty() => &put.deploy,
         Kind::StopJob(stop) if !stop.deploy.is_empty() => &stop.deploy,
+        Kind::RevertJob(revert) if !revert.deploy.is_empty() => &revert.deploy,
+        Kind::PutProject(put) if !put.deploy.is_empty() => &put.deploy,
         _ => return Ok(None),
     };
     let is_running = rows::deploy::find(&apply.rows, id)?.is_some_and(|it| it.state() == DeployState::Running);

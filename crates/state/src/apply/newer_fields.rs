@@ -132,8 +132,20 @@ fn drop_format_10(command: &mut v1::Command) {
     match &mut command.kind {
         Some(v1::command::Kind::RunBackup(request)) => request.accepts_repository = false,
         Some(v1::command::Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
-        Some(v1::command::Kind::PutJob(v1::PutJob { spec: Some(spec), .. })) => {
-            spec.steps.iter_mut().flat_map(|step| &mut step.options).for_each(of_options);
+        Some(v1::command::Kind::PutJob(put)) => {
+            put.skips_backup = false;
+            put.port_homes.clear();
+            let steps = put.spec.iter_mut().flat_map(|spec| &mut spec.steps);
+            steps.flat_map(|step| &mut step.options).for_each(of_options);
+        }
+        Some(v1::command::Kind::RevertJob(revert)) => revert.deploy.clear(),
+        Some(v1::command::Kind::PutProject(put)) => {
+            put.deploy.clear();
+            if let Some(project) = &mut put.project {
+                project.checkpoints.clear();
+                project.is_unsettled = false;
+                project.unconfirmed_drops.clear();
+            }
         }
         _ => {}
     }

@@ -3,7 +3,6 @@
 
 use std::path::PathBuf;
 
-use cairn_drivers::storage::restic::ssh;
 use cairn_jobs::worker::WorkerName;
 use cairn_model::features::{RESTIC, TASK_USER};
 use cairn_model::limits::DATA_SHARES;
@@ -350,11 +349,11 @@ pub(crate) async fn warn(client: &Client, spec: &JobSpec) -> Result<(), Failure>
         .iter()
         .map(|it| &it.name)
         .chain(policy.secrets.iter().map(|it| &it.variable))
-        .any(|it| it == ssh::KEY_VARIABLE);
+        .any(|it| it == backup::SSH_KEY_VARIABLE);
     let is_confined = namespace::of(&spec.name) != namespace::DEFAULT
         || workers.iter().any(|worker| worker.features.iter().any(|feature| feature == TASK_USER));
     if policy.repository.starts_with("sftp:") && is_confined && !has_key && backup::run_as(spec).is_empty() {
-        let (key, hosts) = (ssh::KEY_VARIABLE, ssh::HOSTS_VARIABLE);
+        let (key, hosts) = (backup::SSH_KEY_VARIABLE, backup::SSH_HOSTS_VARIABLE);
         tell!("warning: the user of tasks has no files for ssh; set {key} and {hosts} in backup.env");
     }
     if address::is_path(&policy.repository) {
@@ -362,7 +361,7 @@ pub(crate) async fn warn(client: &Client, spec: &JobSpec) -> Result<(), Failure>
             "warning: backup.to is a path on each worker; unless it is a shared mount, the backups are lost with their volume"
         );
     }
-    for name in [backup::PASSWORD_VARIABLES[0], ssh::KEY_VARIABLE] {
+    for name in [backup::PASSWORD_VARIABLES[0], backup::SSH_KEY_VARIABLE] {
         if policy.env.iter().any(|variable| variable.name == name) {
             tell!("warning: all who may view the job can read its {name}; write \"{{secret:NAME}}\"");
         }

@@ -24,6 +24,7 @@ use cairn_model::features::RESTIC;
 use cairn_model::io::LaunchRequest;
 use cairn_model::io::restic::{Result, Snapshot};
 use cairn_model::proto::v1::{BackupWork, TaskOptions};
+use cairn_model::rules::backup::{SSH_HOSTS_VARIABLE, SSH_KEY_VARIABLE};
 use cairn_model::rules::repository::address;
 use cairn_worker::repository::volume::{self, Files, Listed, mebibytes};
 use nix::sys::signal::{SigSet, Signal};
@@ -89,7 +90,7 @@ fn program<'a>(attempt: &'a Attempt, work: &BackupWork) -> std::result::Result<P
         launch: Box::new(|words, address| child::restic(attempt, words, address)),
         say: Arc::new(move |line| {
             if lacks_ssh_files && line.contains("; ssh: ") {
-                let (key, hosts) = (ssh::KEY_VARIABLE, ssh::HOSTS_VARIABLE);
+                let (key, hosts) = (SSH_KEY_VARIABLE, SSH_HOSTS_VARIABLE);
                 report(format!("{line} (to give ssh its key and the host's, set {key} and {hosts} in backup.env)"));
             } else {
                 report(line);

@@ -8,10 +8,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::Path;
 
-/// The variable with a private key, as `ssh-keygen` writes it.
-pub const KEY_VARIABLE: &str = "SSH_PRIVATE_KEY";
-/// The variable with lines of a `known_hosts` file, as `ssh-keyscan` prints them.
-pub const HOSTS_VARIABLE: &str = "SSH_KNOWN_HOSTS";
+use cairn_model::rules::backup::{SSH_HOSTS_VARIABLE, SSH_KEY_VARIABLE};
 
 /// Writes the files into restic's working directory, for the owner of that. Returns the options with which restic uses them.
 ///
@@ -20,11 +17,11 @@ pub const HOSTS_VARIABLE: &str = "SSH_KNOWN_HOSTS";
 pub fn prepare(dir: &Path, address: &str, variable: &dyn Fn(&str) -> Option<String>) -> io::Result<Vec<String>> {
     let Some(location) = address.strip_prefix("sftp:") else { return Ok(Vec::new()) };
     let mut options = Vec::new();
-    if let Some(key) = variable(KEY_VARIABLE) {
+    if let Some(key) = variable(SSH_KEY_VARIABLE) {
         write(dir, "ssh-key", &key)?;
         options.push("-o IdentitiesOnly=yes -i ssh-key");
     }
-    if let Some(hosts) = variable(HOSTS_VARIABLE) {
+    if let Some(hosts) = variable(SSH_HOSTS_VARIABLE) {
         write(dir, "ssh-known-hosts", &hosts)?;
         options.push("-o UserKnownHostsFile=ssh-known-hosts");
     }

@@ -204,9 +204,22 @@ fn an_older_client_that_scales_a_job_keeps_its_newer_keys() {
         it.put_other(side(|service, _| service.set_restart(Restart::OnFailure)));
         let spec = Some(side(|service, _| service.count = 0));
         it.cluster
-            .request(Command::PutJob(v1::PutJob { spec, replaces: Some(1), knows_format, deploy: String::new() }))
+            .request(Command::PutJob(v1::PutJob { spec, replaces: Some(1), knows_format, ..Default::default() }))
             .unwrap();
         let service = job::spec(&it.cluster.view().1, &it.side_job()).unwrap().service.unwrap();
         assert_eq!((service.count, service.restart() == Restart::OnFailure), (0, is_kept));
+    }
+}
+
+#[test]
+fn a_fixed_port_that_passes_to_a_new_job_opens_on_the_worker_that_had_it() {
+    for home in [2, 3, 4] {
+        let mut it = World::at(Kind::Plain, Room::Ample, Moment::Steady);
+        let mut spec = other(Kind::Networked, SIDE);
+        spec.service.as_mut().unwrap().count = 1;
+        let put = v1::PutJob { spec: Some(spec), port_homes: vec![home], ..Default::default() };
+        it.cluster.request(Command::PutJob(put)).unwrap();
+        it.settle();
+        assert_eq!(it.sides(), [(1, home)]);
     }
 }

@@ -291,7 +291,7 @@ async fn store(
                     spec: Some(spec),
                     replaces: replaces.or((!is_service).then_some(version)),
                     knows_format: cairn_model::rules::format::NEWEST,
-                    deploy: String::new(),
+                    ..PutJob::default()
                 }),
             )
             .await?
@@ -415,7 +415,13 @@ pub(super) async fn revert(
         if !has_reverts || target.spec.service.is_none() || newest(&before).service.is_none() {
             return store(&request, target.spec, &before, replaces, &tracking).await;
         }
-        let revert = RevertJob { name: job.name, version: version.map_or(0, u64::from), migrates: migrate, replaces };
+        let revert = RevertJob {
+            name: job.name,
+            version: version.map_or(0, u64::from),
+            migrates: migrate,
+            replaces,
+            deploy: String::new(),
+        };
         let done = execute(&request, Kind::RevertJob(revert)).await?;
         tracking.finish(&request, deploy::change(&name(&request), &before, done, goal_of_put(&before, done))).await
     };

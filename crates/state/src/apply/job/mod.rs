@@ -144,6 +144,7 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
     }
     apply.head.jobs += u64::from(is_new);
     if spec.service.is_some() {
+        take_deploy_options(&mut job, put);
         apply.changes.push(Change::Service);
     }
     save::job(apply, &job)?;
@@ -161,6 +162,23 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
         }
     }
     Ok(Ok(v1::PutJobReply { version: job.version, changed: !is_same, run }))
+}
+
+/// Applies what a put says of a service's update beside its specification.
+fn take_deploy_options(job: &mut Job, put: &v1::PutJob) {
+    // This also ends the wait of an update that is under way.
+    if put.skips_backup
+        && let Some(rollout) = &mut job.rollout
+        && rollout.backup_after.take().is_some()
+    {
+        job.changes += 1;
+    }
+    if !put.port_homes.is_empty() && job.status.as_ref().is_none_or(|status| status.homes.is_empty()) {
+        let workers = std::collections::BTreeSet::from_iter(put.port_homes.iter().copied());
+        let awaited = |worker| v1::PortHome { worker, is_awaited: true, ..v1::PortHome::default() };
+        job.status.get_or_insert_default().homes = workers.into_iter().map(awaited).collect();
+        job.changes += 1;
+    }
 }
 
 /// Keeps a job from rolling back to any of its versions so far. One that is put during its removal is a new job.

@@ -48,6 +48,11 @@ pub fn project(rows: &impl Read, name: &str) -> Result<Option<Project>, Fault> {
     PROJECTS.get(rows, ProjectKey { namespace, name })
 }
 
+/// The projects of all namespaces.
+pub fn projects(rows: &impl Read) -> Result<Vec<Project>, Fault> {
+    PROJECTS.all().values(rows)
+}
+
 /// The `Reject::NotFound` for a namespace that does not exist.
 pub fn not_found(name: &str) -> Reject {
     Reject::NotFound(frozen::noun::namespace(name))

@@ -3,21 +3,23 @@
 //! | the host is | it may be routed |
 //! |---|---|
 //! | within a granted domain | in the namespaces that have the longest such grant |
-//! | otherwise | by root; and in a namespace that alone routes it already |
+//! | otherwise | by root; in a namespace that alone routes it already; and by a job that has had it in a version that is kept, unless another namespace routes it |
 //! | below `localhost` | also in any namespace, unless another routes it |
 //!
 //! A job keeps the routes that it has. A proxy chooses a certificate by its names, whichever route has brought it, so
 //! each name in a user's certificate needs the same permission as a route.
 
+use std::collections::BTreeSet;
+
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{FORWARDED_PORTS_MAX, ROUTES_MAX};
 use cairn_model::proto::v1::{CertificateFacts, ChangeSecret, DomainGrant, Head, JobSpec, RouteClaim};
-use cairn_model::rules::namespace;
 use cairn_model::rules::route::{self, PROXY_JOB, covers, is_local, is_within, options_of, rule};
+use cairn_model::rules::{format, namespace};
 use cairn_model::table::Read;
 
 use crate::rows::{calendar, job, secret};
-use crate::schema::PORT_CLAIMS;
+use crate::schema::{JOB_VERSIONS, PORT_CLAIMS};
 use crate::wording::RefusalDetail;
 
 /// A CA's clock may be ahead of the cluster's.
@@ -32,12 +34,15 @@ struct Hosts<'a> {
     namespace: &'a str,
     is_root: bool,
     today_ms: u64,
+    /// The hosts that the job's kept versions route.
+    former: BTreeSet<String>,
 }
 
 impl<'a> Hosts<'a> {
     fn read(head: &Head, rows: &impl Read, namespace: &'a str, is_root: bool) -> Result<Self, Fault> {
         let today_ms = calendar::now(head).unwrap_or_default().0;
-        Ok(Self { today_ms, claims: super::claims(rows)?, grants: super::grants(rows)?, namespace, is_root })
+        let (claims, grants) = (super::claims(rows)?, super::grants(rows)?);
+        Ok(Self { today_ms, claims, grants, namespace, is_root, former: BTreeSet::new() })
     }
 
     fn check(&self, host: &str) -> Verdict {
@@ -47,7 +52,7 @@ impl<'a> Hosts<'a> {
             None => {
                 let routed = Vec::from_iter(self.claims.iter().filter(|claim| covers(&claim.host, host)));
                 let is_alone = routed.iter().all(|claim| namespace::of(&claim.job) == self.namespace);
-                self.is_root || is_alone && (!routed.is_empty() || is_local(host))
+                self.is_root || is_alone && (!routed.is_empty() || is_local(host) || self.may_put_back(host))
             }
         };
         if is_allowed {
@@ -55,6 +60,14 @@ impl<'a> Hosts<'a> {
         }
         let domain = host.trim_start_matches("*.").into();
         Err(RefusalDetail::DomainNotGranted { domain, namespace: self.namespace.into() })
+    }
+
+    /// A wildcard does not come back over a host that another namespace has got since.
+    fn may_put_back(&self, host: &str) -> bool {
+        let routed = self.claims.iter().map(|claim| (&claim.host, namespace::of(&claim.job)));
+        let granted = self.grants.iter().map(|grant| (&grant.domain, &*grant.namespace));
+        self.former.contains(host)
+            && routed.chain(granted).all(|(other, owner)| owner == self.namespace || !covers(host, other))
     }
 
     /// Checks the certificate of a route. The names in `known` were allowed before, and stay so until another namespace
@@ -109,14 +122,20 @@ pub(crate) fn check_job(head: &Head, rows: &impl Read, spec: &JobSpec, is_root: 
     }
     let wanted = route::claims(spec);
     if !wanted.is_empty() {
-        let hosts = Hosts::read(head, rows, namespace::of(&spec.name), is_root)?;
+        let mut hosts = Hosts::read(head, rows, namespace::of(&spec.name), is_root)?;
+        let is_new = |claim: &RouteClaim| hosts.claims.iter().all(|other| other.name() != claim.name());
+        if head.format >= format::PLANNED_DEPLOYS && !is_root && wanted.iter().any(is_new) {
+            let versions = JOB_VERSIONS.under(&spec.name).values(rows)?;
+            let claims = versions.iter().flat_map(|version| &version.spec).flat_map(route::claims);
+            hosts.former = claims.map(|claim| claim.host).collect();
+        }
         for claim in &wanted {
             let facts = secret::find(rows, &claim.certificate)?.and_then(|row| row.certificate);
             if let Err(refusal) = hosts.check_claim(claim, facts.as_ref()) {
                 return Ok(Err(refusal));
             }
         }
-        let names = std::collections::BTreeSet::from_iter(hosts.claims.iter().chain(&wanted).map(RouteClaim::name));
+        let names = BTreeSet::from_iter(hosts.claims.iter().chain(&wanted).map(RouteClaim::name));
         if names.len() > ROUTES_MAX {
             return Ok(Err(RefusalDetail::TooManyRoutes { count: names.len() as u64, limit: ROUTES_MAX as u64 }));
         }
