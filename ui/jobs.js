@@ -36,7 +36,8 @@ function stateOf({ job, spec, run, healthy = 0 }) {
   if (!spec.service.on_all_workers && !spec.service.count) return "scaled to 0";
   if (awaitsPromotion(job, spec)) return "canary";
   if (job.good_version !== job.version) return job.good_version ? "updating" : "starting";
-  return healthy < Math.max(wantedOf(job, spec), 1) ? "degraded" : "healthy";
+  if (!healthy) return "down";
+  return healthy < wantedOf(job, spec) ? "degraded" : "healthy";
 }
 
 /** @param {string} name */

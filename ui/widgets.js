@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 
 const TONES = {
   good: ["healthy", "running", "succeeded", "leader", "follower", "online", "ready", "available"],
-  bad: ["failed", "lost", "stuck", "unreachable", "unhealthy", "no answer", "offline", "critical", "not ready"],
+  bad: ["down", "failed", "lost", "stuck", "unreachable", "unhealthy", "no answer", "offline", "critical", "not ready"],
   warn: [
     "waiting",
     "pending",

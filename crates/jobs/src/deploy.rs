@@ -3,8 +3,8 @@
 use cairn_model::proto::v1::job_change;
 use cairn_model::proto::v1::{Deploy, DeployState, GetJobReply, JobChange, PutJobReply, RunPhase};
 
-use crate::rollout::{self, Goal};
-use crate::status::{label, run_phase_name};
+use crate::rollout::{self, End, Goal};
+use crate::status::run_phase_name;
 
 /// Describes a change that was stored. `before` is the job as it was, and `goal` is what a service must reach.
 pub fn change(job: &str, before: &GetJobReply, done: PutJobReply, goal: Option<Goal>) -> JobChange {
@@ -47,11 +47,9 @@ pub fn result(change: &JobChange, now: &GetJobReply) -> Option<(DeployState, Str
         job_change::Goal::Rebalance => Goal::Rebalance,
     };
     let outcome = rollout::outcome(job, now, (version, goal), change.last_attempt)?;
-    let why = if outcome.why.is_empty() { String::new() } else { format!(": {}", outcome.why) };
-    let awaited = rollout::after_scales(now, (version, goal));
-    let is_replaced = job.version != awaited && job.gone_back_from != awaited;
-    let state = if is_replaced { DeployState::Superseded } else { state(outcome.is_success) };
-    Some((state, format!("version {version} {}{why}", label(outcome.result))))
+    let state =
+        if outcome.result == End::Replaced { DeployState::Superseded } else { state(outcome.result.is_success()) };
+    Some((state, format!("version {version} {outcome}")))
 }
 
 /// A deploy's result in words; empty until it has ended.

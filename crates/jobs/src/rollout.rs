@@ -8,7 +8,7 @@ use cairn_model::proto::v1::{GetJobReply, Job, Task};
 use cairn_model::rules::service::{awaits_promotion, has_old_files, is_alike, wanted};
 use cairn_model::rules::task::{self, is_ended};
 
-use crate::status::{health, newest, trouble};
+use crate::status::{Health, health, newest, trouble};
 
 /// What a command waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,13 +50,127 @@ impl Goal {
 }
 
 /// How the wait has ended.
+#[derive(Clone, Debug)]
 pub struct Outcome {
-    /// The end of the sentence "version 2 of job web …".
-    pub result: &'static str,
+    /// What has become of the version.
+    pub result: End,
     /// The cause, or what to do next.
     pub why: String,
+}
+
+/// Completes the sentence "version 2 of job web …".
+impl std::fmt::Display for Outcome {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let separator = if self.why.is_empty() { "" } else { ": " };
+        write!(f, "{}{separator}{}", self.result.label(), self.why)
+    }
+}
+
+/// What has become of a version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// The cluster has returned to the last good version.
+    RolledBack,
+    /// Another command has put a newer version.
+    Replaced,
+    /// Its program has exited with 0, and is not restarted.
+    Finished,
+    /// Its program has failed, and is not restarted.
+    Failed,
+    /// Another command has stopped the job.
+    Stopped,
+    /// The cluster is held, so nothing starts.
+    Stored,
+    /// Its count is 0, and its instances have ended.
+    ScaledToZero,
+    /// It is the last good version.
+    Healthy,
+    /// The command has changed nothing.
+    Unchanged,
+    /// All instances are new.
+    Restarted,
+    /// No instance has outdated files.
+    Rendered,
+    /// No instance has a better worker.
+    Rebalanced,
+    /// Nothing goes on before a resume.
+    Paused,
+    /// Its canaries are healthy.
+    AwaitsPromotion,
+    /// It is good, and has made no progress within its deadline.
+    Degraded,
+    /// Its update has made no progress within its deadline.
+    Halted,
+    /// It keeps failing, and there is nothing to roll back to.
+    Unhealthy,
+    /// Its registration as a deployment was refused.
+    NoDeployment,
+    /// An instance cannot be replaced.
+    RestartBlocked,
+    /// An instance cannot be moved.
+    RebalanceBlocked,
+}
+
+impl End {
     /// Whether the command has succeeded.
-    pub is_success: bool,
+    pub fn is_success(self) -> bool {
+        match self {
+            Self::Finished
+            | Self::Stored
+            | Self::ScaledToZero
+            | Self::Healthy
+            | Self::Unchanged
+            | Self::Restarted
+            | Self::Rendered
+            | Self::Rebalanced
+            | Self::AwaitsPromotion => true,
+            Self::RolledBack
+            | Self::Replaced
+            | Self::Failed
+            | Self::Stopped
+            | Self::Paused
+            | Self::Degraded
+            | Self::Halted
+            | Self::Unhealthy
+            | Self::NoDeployment
+            | Self::RestartBlocked
+            | Self::RebalanceBlocked => false,
+        }
+    }
+
+    /// The released words, for machine-readable output.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::RolledBack => "went back",
+            Self::Replaced => "was replaced",
+            Self::Finished => "has finished",
+            Self::Failed => "has failed",
+            Self::Stopped => "was stopped",
+            Self::Stored => "is stored",
+            Self::ScaledToZero => "has no instances",
+            Self::Healthy => "is healthy",
+            Self::Unchanged => "is healthy, and was in force already",
+            Self::Restarted => "is restarted",
+            Self::Rendered => "is healthy with its current templates",
+            Self::Rebalanced => "is rebalanced",
+            Self::Paused => "is paused",
+            Self::AwaitsPromotion => "waits for promotion",
+            Self::Degraded => "has unhealthy instances",
+            Self::Halted => "has halted",
+            Self::Unhealthy => "does not get healthy",
+            Self::NoDeployment => "is no deployment",
+            Self::RestartBlocked => "is not restarted yet",
+            Self::RebalanceBlocked => "is not rebalanced yet",
+        }
+    }
+
+    fn label(self) -> &'static str {
+        match self {
+            Self::RolledBack => "rolled back",
+            Self::Unchanged => "is healthy and unchanged",
+            other => other.name(),
+        }
+    }
 }
 
 /// Whether a task runs what the newest version runs.
@@ -70,11 +184,11 @@ pub fn is_newest(task: &Task, reply: &GetJobReply) -> bool {
 pub fn is_held(job: &Job, reply: &GetJobReply) -> bool {
     let spec = newest(reply);
     let canaries = spec.service.as_ref().and_then(|it| it.update.as_ref()).map_or(0, |update| update.canary);
-    let serving = reply.instances.iter().filter(|task| health(task) == "healthy");
+    let serving = reply.instances.iter().filter(|task| health(task) == Health::Healthy);
     // A canary has proved itself when its predecessor is retired.
     let is_alone = |task: &&Task| {
         let is_other = |other: &&Task| other.id != task.id && task::name(other) == task::name(task);
-        !reply.instances.iter().filter(is_other).any(|other| health(other) == "healthy")
+        !reply.instances.iter().filter(is_other).any(|other| health(other) == Health::Healthy)
     };
     let proven = serving.filter(|task| is_newest(task, reply)).filter(is_alone).count() as u32;
     awaits_promotion(job, &spec) && job.good_version != job.version && proven >= canaries.min(wanted(job, &spec)).max(1)
@@ -104,37 +218,37 @@ pub fn after_scales(reply: &GetJobReply, (mut version, goal): (u64, Goal)) -> u6
 
 /// `None` while the wait goes on. Attempts up to the token `before` predate it, so their failures do not count.
 pub fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), before: u64) -> Option<Outcome> {
-    let failure = |result, why: &str| Some(Outcome { result, why: why.into(), is_success: false });
-    let success = |result, why: String| Some(Outcome { result, why, is_success: true });
+    let end = |result, why: &str| Some(Outcome { result, why: why.into() });
     let (name, spec) = (&job.name, newest(reply));
     let version = after_scales(reply, (version, goal));
     if job.version != version {
         let why = reply.versions.last().and_then(|now| now.why.split_once(": ")).map_or("", |(_, why)| why);
         return match job.gone_back_from == version {
-            true => failure("went back", why),
-            false => failure("was replaced", &format!("version {} is current", job.version)),
+            true => end(End::RolledBack, why),
+            false => end(End::Replaced, &format!("version {} is current", job.version)),
         };
     }
     match &job.finished {
-        Some(exit) if exit.code == Some(0) => return success("has finished", String::new()),
-        Some(exit) => return failure("has failed", &format!("it {}", cairn_model::problems::exit_text(exit))),
+        Some(exit) if exit.code == Some(0) => return end(End::Finished, ""),
+        Some(exit) => return end(End::Failed, &format!("it {}", cairn_model::problems::exit_text(exit))),
         None => {}
     }
     if job.stopped {
-        return failure("was stopped", "");
+        return end(End::Stopped, "");
     }
     if reply.is_held {
-        return success("is stored", cairn_model::rules::restore::IS_HELD.into());
+        return end(End::Stored, cairn_model::rules::restore::IS_HELD);
     }
     if is_suspending(reply) {
         return None;
     }
     let live = || reply.instances.iter().filter(|task| !is_ended(task));
     if spec.service.as_ref().is_some_and(|service| service.count == 0 && !service.on_all_workers) {
-        return live()
-            .all(|task| health(task) == "silent")
-            .then_some(())
-            .and(success("has no instances", String::new()));
+        // An unreachable instance cannot confirm its stop, so do not wait for it.
+        if live().any(|task| health(task) != Health::Unreachable) {
+            return None;
+        }
+        return end(End::ScaledToZero, "");
     }
     let is_new = |task: &&Task| match goal {
         Goal::Restart => task.id > job.restart_up_to,
@@ -142,28 +256,28 @@ pub fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), bef
         Goal::Update | Goal::Unchanged | Goal::Start | Goal::Rebalance => true,
     };
     let is_restart = matches!(goal, Goal::Restart | Goal::NewFiles);
-    let healthy = live().filter(|task| health(task) == "healthy").filter(is_new).count() as u32;
-    let has_old = live().any(|task| !is_new(&task) && health(task) == "healthy");
+    let healthy = live().filter(|task| health(task) == Health::Healthy).filter(is_new).count() as u32;
+    let has_old = live().any(|task| !is_new(&task) && health(task) == Health::Healthy);
     let is_complete = healthy >= wanted(job, &spec).max(1) && !has_old;
     let is_complete = is_complete && (goal != Goal::Rebalance || job.rebalance_up_to == 0);
     if job.good_version == version && (is_complete || goal == Goal::Update && healthy > 0 && job.asked_ms == 0) {
         return match goal {
-            Goal::Update | Goal::Start => success("is healthy", String::new()),
-            Goal::Unchanged => success("is healthy, and was in force already", String::new()),
-            Goal::Restart => success("is restarted", String::new()),
-            Goal::NewFiles => success("is healthy with its current templates", String::new()),
-            Goal::Rebalance => success("is rebalanced", String::new()),
+            Goal::Update | Goal::Start => end(End::Healthy, ""),
+            Goal::Unchanged => end(End::Unchanged, ""),
+            Goal::Restart => end(End::Restarted, ""),
+            Goal::NewFiles => end(End::Rendered, ""),
+            Goal::Rebalance => end(End::Rebalanced, ""),
         };
     }
     if job.paused && (job.good_version != version || job.asked_ms > 0 || is_restart || goal == Goal::Rebalance) {
-        return failure("is paused", &format!("cairn job resume {name}"));
+        return end(End::Paused, &format!("cairn job resume {name}"));
     }
     if is_held(job, reply) {
-        return success("waits for promotion", format!("cairn job promote {name}, or: cairn job revert {name}"));
+        return end(End::AwaitsPromotion, &format!("cairn job promote {name}, or: cairn job revert {name}"));
     }
     if let Some(status) = job.status.as_ref().filter(|status| !status.halted.is_empty()) {
-        let result = if job.good_version == version && healthy > 0 { "has unhealthy instances" } else { "has halted" };
-        return failure(result, &format!("{}. It goes on when it can; see: cairn job status {name}", status.halted));
+        let result = if job.good_version == version && healthy > 0 { End::Degraded } else { End::Halted };
+        return end(result, &format!("{}. It goes on when it can; see: cairn job status {name}", status.halted));
     }
     // With a good version that runs something else, the cluster ends a failing update by itself.
     let good = reply.versions.iter().find(|it| it.version == job.good_version).and_then(|it| it.spec.as_ref());
@@ -171,23 +285,23 @@ pub fn outcome(job: &Job, reply: &GetJobReply, (version, goal): (u64, Goal), bef
         return None;
     }
     if let Some(error) = job.rollout.as_ref().map(|rollout| &rollout.hook_error).filter(|error| !error.is_empty()) {
-        return failure("does not get healthy", &format!("{error}; see: cairn job logs {name}"));
+        return end(End::Unhealthy, &format!("{error}; see: cairn job logs {name}"));
     }
     if let Some(why) = job.rollout.as_ref().and_then(|rollout| rollout.trial_failure()) {
-        return failure("does not get healthy", &format!("its actors do not start: {why}"));
+        return end(End::Unhealthy, &format!("its actors do not start: {why}"));
     }
     if let Some(rollout) = job.rollout.as_ref().filter(|rollout| rollout.is_deployment_refused) {
-        return failure("is no deployment", &rollout.deployment_error);
+        return end(End::NoDeployment, &rollout.deployment_error);
     }
     if let Some(status) = job.status.as_ref().filter(|it| is_restart && !it.blocked.is_empty()) {
-        return failure("is not restarted yet", &status.blocked);
+        return end(End::RestartBlocked, &status.blocked);
     }
     if let Some(status) = job.status.as_ref().filter(|it| goal == Goal::Rebalance && !it.blocked.is_empty()) {
-        return failure("is not rebalanced yet", &status.blocked);
+        return end(End::RebalanceBlocked, &status.blocked);
     }
     let failing = live().find(|task| is_newest(task, reply) && fails(task, before))?;
     let text = format!("{} keeps failing, and is still being retried: {}", task::name(failing), trouble(failing));
-    failure("does not get healthy", &text)
+    end(End::Unhealthy, &text)
 }
 
 /// Whether a task's attempts after the token `after` have failed often enough to need an operator's attention.
@@ -195,7 +309,7 @@ fn fails(task: &Task, after: u64) -> bool {
     let by_itself =
         |reason| matches!(reason, Reason::Exited | Reason::TimedOut | Reason::NotStarted | Reason::Unhealthy);
     let exits = task.attempts.iter().filter(|one| one.token > after).filter_map(|attempt| attempt.exit.as_ref());
-    health(task) != "healthy" && exits.filter(|exit| by_itself(exit.reason())).count() as u32 >= UPDATE_FAILURES
+    health(task) != Health::Healthy && exits.filter(|exit| by_itself(exit.reason())).count() as u32 >= UPDATE_FAILURES
 }
 
 /// Whether a user's order is going to suspend the VM, and so to stop its job.

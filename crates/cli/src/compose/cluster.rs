@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairn_jobs::status::Health;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{self, JobSpec, PutProject, Task, Volume};
 use cairn_model::rules::job::check_name;
@@ -228,7 +229,10 @@ impl Cluster {
                     {
                         break;
                     }
-                    Some(_) if !live.is_empty() && live.iter().all(|task| job::service::health(task) == "silent") => {
+                    Some(_)
+                        if !live.is_empty()
+                            && live.iter().all(|task| job::service::health(task) == Health::Unreachable) =>
+                    {
                         job::service::tell_silent(&self.client, name).await?;
                         break;
                     }

@@ -75,8 +75,7 @@ impl Ps {
                 version.and_then(|it| options_of(it.spec.as_ref()?)?.image()).map_or("-".into(), |it| it.name.clone())
             };
             for task in &tasks {
-                let state =
-                    if task.instance.is_some() { status::label(health(task)) } else { phase_name(task.phase()) };
+                let state = if task.instance.is_some() { health(task).label() } else { phase_name(task.phase()) };
                 let worker = task.attempts.last().map_or("-".into(), |attempt| title(attempt.worker));
                 rows.push(vec![
                     name(task).into(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_jobs::status::Health;
 use cairn_jobs::status::state;
 pub(crate) use cairn_jobs::status::{health, trouble};
 use cairn_model::limits::SERVICE_LASTS;
@@ -79,7 +80,7 @@ pub(super) async fn status(
                 "address": address(task, &hosts),
                 "ports": instance.ports.iter().map(|port| (port.name.clone(), port.number)).collect::<BTreeMap<_, _>>(),
                 "private_address": task.interface.as_ref().map(|interface| interface.ip()),
-                "health": health(task),
+                "health": health(task).name(),
                 "since_ms": since(task),
                 "failures": task.failures,
                 "trouble": trouble(task),
@@ -125,7 +126,9 @@ pub(super) async fn status(
         say!("");
     }
     let mut waits = BTreeMap::new();
-    for task in live.iter().filter(|task| matches!(health(task), "waiting" | "restarting")).take(EXPLAINED_MAX) {
+    for task in
+        live.iter().filter(|task| matches!(health(task), Health::Waiting | Health::Restarting)).take(EXPLAINED_MAX)
+    {
         let mut causes = vec![client.get_task(By::Id(task.id)).await?.waiting_for, trouble(task)];
         causes.retain(|cause| !cause.is_empty());
         waits.insert(task.id, causes.join("; its last attempt: "));
@@ -139,12 +142,13 @@ pub(super) async fn status(
             address(task, &hosts),
             match health(task) {
                 // No check has failed yet. Scripts rely on the word that the other formats have.
-                "unhealthy"
+                Health::Unhealthy
                     if connection.output == Output::Table && task.instance.iter().all(|it| it.trouble.is_empty()) =>
                 {
                     "starting".into()
                 }
-                word => output::cell(connection.output, word),
+                health if connection.output == Output::Table => health.label().into(),
+                health => health.name().into(),
             },
             time_text(since(task)),
             task.failures.to_string(),
@@ -202,7 +206,7 @@ pub(super) fn history(output: Output, reply: &GetJobReply) {
 
 /// Warns about instances of a stopped job that may keep running because their worker is unreachable.
 pub(crate) async fn tell_silent(client: &Client, name: &str) -> Result<(), Failure> {
-    let silent = client.get_job(name).await?.instances.into_iter().filter(|task| health(task) == "silent");
+    let silent = client.get_job(name).await?.instances.into_iter().filter(|task| health(task) == Health::Unreachable);
     for (task, attempt) in silent.filter_map(|task| Some((task.clone(), current(&task)?.clone()))) {
         let longest = match disconnect(&task) {
             Duration::ZERO => format!("{} hours", SERVICE_LASTS.as_secs() / 3600),

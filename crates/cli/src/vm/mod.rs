@@ -9,6 +9,7 @@ pub(crate) mod status;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cairn_jobs::status::Health;
 use cairn_jobs::worker::WorkerName;
 use cairn_model::ids::TaskId;
 use cairn_model::proto::v1::volume_order::Verb;
@@ -287,7 +288,7 @@ async fn suspend(client: &Client, vm: &str) -> Result<(), Failure> {
         let attempt = |seen: &status::Seen| seen.reply.volume.as_ref().map_or(0, |volume| volume.attempt);
         loop {
             let now = find(client, vm).await?;
-            let is_exiting = now.task().is_some_and(|task| service::health(task) == "stopping");
+            let is_exiting = now.task().is_some_and(|task| service::health(task) == Health::Stopping);
             if !is_exiting || attempt(&now) != attempt(&seen) {
                 return Ok(());
             }
@@ -307,7 +308,7 @@ async fn wait_until_off(client: &Client, vm: &str) -> Result<bool, Failure> {
     service::tell_silent(client, vm).await?;
     loop {
         let reply = client.get_job(vm).await?;
-        let is_on = |task: &Task| !is_ended(task) && service::health(task) != "silent";
+        let is_on = |task: &Task| !is_ended(task) && service::health(task) != Health::Unreachable;
         if !reply.instances.iter().any(is_on) {
             return Ok(reply.instances.iter().all(is_ended));
         }

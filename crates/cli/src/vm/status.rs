@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cairn_jobs::status::Health;
 use cairn_model::problems;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::get_task::By;
@@ -54,7 +55,7 @@ impl Seen {
 
     /// Why the running guest can reach its worker's loopback interface, unless its job allows that.
     fn exposure(&self) -> Option<String> {
-        let is_running = self.task().is_some_and(|task| service::health(task) == "healthy");
+        let is_running = self.task().is_some_and(|task| service::health(task) == Health::Healthy);
         let cause = match self.hypervisor() {
             _ if !is_running || vm::of(&self.spec)?.loopback => return None,
             Some(status) if status.is_isolated => return None,
@@ -91,12 +92,16 @@ impl Seen {
         let has_failed_a_check = task.instance.as_ref().is_some_and(|instance| !instance.trouble.is_empty());
         let is_starting = !has_failed_a_check || self.hypervisor().is_none_or(|it| it.state() == State::Starting);
         match (service::health(task), task.phase()) {
-            ("healthy" | "unhealthy", _) if self.hypervisor().is_some_and(|it| it.state() == State::Paused) => "paused",
-            ("unhealthy", _) if self.takes_orders() && is_starting => "starting",
-            ("healthy", _) => "running",
-            ("stopping", _) => "powering off",
-            ("waiting" | "restarting", TaskPhase::Pending) if !task.attempts.is_empty() => "failed",
-            (word, _) => word,
+            (Health::Healthy | Health::Unhealthy, _)
+                if self.hypervisor().is_some_and(|it| it.state() == State::Paused) =>
+            {
+                "paused"
+            }
+            (Health::Unhealthy, _) if self.takes_orders() && is_starting => "starting",
+            (Health::Healthy, _) => "running",
+            (Health::Stopping, _) => "powering off",
+            (Health::Waiting | Health::Restarting, TaskPhase::Pending) if !task.attempts.is_empty() => "failed",
+            (health, _) => health.name(),
         }
     }
 }

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 use cairn_jobs::change::keep_count;
 use cairn_jobs::rollout::is_held;
+use cairn_jobs::status::Health;
 use cairn_jobs::status::{health, newest};
 use cairn_model::error::Reject;
 use cairn_model::proto::v1::{DeployState, StopJob};
@@ -300,7 +301,7 @@ async fn confirm(client: &Client, name: &str) -> Result<Readiness, Failure> {
     if reply.is_held {
         return Ok(Readiness::Ready);
     }
-    if has_instances && reply.instances.iter().all(|task| health(task) != "healthy") {
+    if has_instances && reply.instances.iter().all(|task| health(task) != Health::Healthy) {
         return Err(Failure::Refused(format!("has no healthy instance; see: cairn job status {name}")));
     }
     if job.gone_back_from > 0 && !job.stopped && reply.versions.last().is_some_and(|it| job.updated_ms <= it.put_ms) {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use cairn_jobs::rollout::{Goal, Outcome, is_newest, last_attempt, outcome};
+use cairn_jobs::rollout::{Goal, is_newest, last_attempt, outcome};
+use cairn_jobs::status::Health;
 use cairn_jobs::status::label;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{ListEvents, Task, TaskPhase};
@@ -54,15 +55,15 @@ pub(super) async fn follow(
         events
             .iter()
             .for_each(|event| tell!("{prefix}{}: {}", label(&event.kind), crate::output::one_line(&event.text)));
-        if let Some(Outcome { result, why, is_success }) = outcome(&job, &reply, (version, goal), before) {
+        if let Some(outcome) = outcome(&job, &reply, (version, goal), before) {
+            let (result, why, is_success) = (outcome.result.name(), &outcome.why, outcome.result.is_success());
             if is_success {
                 crate::route::confirm(client, name, reply, &prefix).await;
             }
             let changed = goal == Goal::Update;
             let document =
                 json!({ "name": name, "version": version, "changed": changed, "result": result, "why": why });
-            let why = if why.is_empty() { String::new() } else { format!(": {why}") };
-            let words = format!("version {version} of job {name} {}{why}", label(result));
+            let words = format!("version {version} of job {name} {outcome}");
             return Ok(Report {
                 document,
                 row: vec![name.into(), version.to_string(), result.into()],
@@ -90,11 +91,13 @@ pub(super) async fn follow(
             }
             for task in reply.instances.iter().filter(|task| is_newest(task, &reply)) {
                 let text = match (health(task), current(task)) {
-                    ("silent", Some(attempt)) => format!(
+                    (Health::Unreachable, Some(attempt)) => format!(
                         "is on worker {}, which does not answer",
                         crate::admin::worker::title(client, attempt.worker).await
                     ),
-                    ("unhealthy", _) if !trouble(task).is_empty() => format!("is not healthy yet: {}", trouble(task)),
+                    (Health::Unhealthy, _) if !trouble(task).is_empty() => {
+                        format!("is not healthy yet: {}", trouble(task))
+                    }
                     _ => continue,
                 };
                 if told.insert(task.id, text.clone()).as_ref() != Some(&text) {

@@ -188,7 +188,7 @@ impl Task {
     pub(super) fn new(task: &v1::Task) -> Self {
         let instance = |it: &v1::Instance| Instance {
             version: it.version,
-            health: health(task),
+            health: health(task).name(),
             trouble: if_set(trouble(task)),
             ports: it.ports.iter().map(|port| (port.name.clone(), port.number)).collect(),
         };
