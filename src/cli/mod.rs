@@ -211,7 +211,7 @@ pub fn main() -> i32 {
     match result {
         Ok(0) if !outlives_output => output::status(),
         Ok(status) => status,
-        Err(failure) => failure.report(&needs),
+        Err(failure) => cairn_cli::failure::report(&failure, &needs),
     }
 }
 

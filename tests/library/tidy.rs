@@ -14,6 +14,7 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ("jobs", &["cairn-state", "cairn-sys", "cairn-sdk"]),
     ("drivers", &["cairn-state", "cairn-raft", "cairn-sdk"]),
     ("cli", &["cairn-state", "cairn-raft"]),
+    ("operate", &["cairn-state", "cairn-raft", "cairn-drivers", "clap"]),
     ("node", &["cairn-drivers"]),
 ];
 /// The lower layers of modules within a crate, lowest first. The crate's other modules are above them.

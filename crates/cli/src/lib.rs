@@ -1,5 +1,7 @@
 //! The commands that call a cluster, and what all commands share: options, units, output and exit statuses.
 //!
+//! A command parses, reads the user's files and prints. What takes several steps is a procedure of `cairn-operate`.
+//!
 //! It does not depend on the node, so `start` and `snapshot` are in the crate `cairn`.
 //!
 //! To add a command, write a file in its subject's folder with its arguments and its `run`, a variant of
@@ -28,7 +30,7 @@ mod command;
 mod compose;
 mod connection;
 pub mod context;
-mod failure;
+pub mod failure;
 pub mod generate;
 pub mod help;
 mod job;
@@ -36,6 +38,7 @@ pub mod log;
 pub mod output;
 mod package;
 pub mod parse;
+mod progress;
 mod route;
 pub mod shim;
 mod store;
@@ -44,10 +47,12 @@ pub mod units;
 mod upload;
 mod vm;
 mod workflow;
+mod workstation;
+
+pub use cairn_operate::Failure;
 
 pub use self::admin::maintenance::MaintainServers;
 pub use self::command::ClientCommand;
 pub use self::connection::Connection;
-pub use self::failure::Failure;
 pub use self::log::start_logging;
 pub use self::output::Output;

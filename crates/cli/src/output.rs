@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+pub(crate) use cairn_jobs::progress::one_line;
 use cairn_model::ids::{ClusterId, NodeId};
 use cairn_model::proto::v1::MemberStatus;
 use cairn_model::proto::v1::{Member, MemberRole, StatusReply};
@@ -61,6 +62,16 @@ pub fn status() -> i32 {
 /// Prints one JSON document.
 pub fn json(value: &Value) {
     say!("{value:#}");
+}
+
+/// Prints a typed view as one JSON document.
+pub(crate) fn view(view: &impl serde::Serialize) {
+    json(&document(view));
+}
+
+/// A typed view as JSON, with its keys in order.
+pub(crate) fn document(view: &impl serde::Serialize) -> Value {
+    serde_json::to_value(view).expect("a view becomes JSON")
 }
 
 /// Prints a command's result in the chosen format: a JSON document, a row or a sentence.
@@ -290,9 +301,4 @@ pub fn printable(bytes: &[u8]) -> String {
         Ok(text) => text.to_owned(),
         Err(_) => bytes.escape_ascii().to_string(),
     }
-}
-
-/// Escapes newlines and tabs, which would break the layout.
-pub(crate) fn one_line(text: &str) -> String {
-    text.replace('\n', r"\n").replace('\t', r"\t")
 }

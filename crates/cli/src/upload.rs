@@ -1,16 +1,15 @@
-//! Uploads the blobs of a specification before it is put.
+//! The blobs that are in files of this machine.
 
 use std::ops::Range;
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use cairn_drivers::source::Held;
 use cairn_drivers::storage::user_files::pieces_of_part;
 use cairn_model::limits::FILE_PIECE_BYTES;
 use cairn_model::proto::v1::File;
-use cairn_sdk::client::Client;
+use cairn_operate::workstation::{Blob, Blobs};
 use cairn_sys::terminal::progress::Bar;
-
-use crate::Failure;
 
 /// A blob that a specification names, and where its bytes are on this machine.
 #[derive(Debug)]
@@ -24,23 +23,21 @@ pub(crate) struct Source {
 
 pub(crate) type Sources = Vec<Source>;
 
-/// Uploads the blobs that the cluster's servers lack.
-pub(crate) async fn send(client: &Client, sources: &Sources) -> Result<(), Failure> {
-    for Source { file, path, range, .. } in sources {
-        if client.has_file(&file.hash).await? {
-            continue;
-        }
-        let (count, unit) =
-            if file.bytes < 1 << 20 { (file.bytes, "bytes") } else { (file.bytes.div_ceil(1 << 20), "MiB") };
-        tell!("sending {} ({count} {unit})", file.name);
-        let pieces = || {
-            let (mut bar, total) = (Bar::start(), file.bytes);
-            pieces_of_part(path, range.clone(), FILE_PIECE_BYTES).zip(0..).map(move |(piece, count)| {
-                bar.show(count * FILE_PIECE_BYTES as u64, total);
-                piece
-            })
-        };
-        client.send_file(file, pieces).await?;
+pub(crate) fn blobs(sources: Sources) -> Blobs {
+    sources.into_iter().map(|source| Box::new(source) as _).collect()
+}
+
+impl Blob for Source {
+    fn file(&self) -> &File {
+        &self.file
     }
-    Ok(())
+
+    fn pieces(&self) -> Box<dyn Iterator<Item = std::io::Result<Bytes>> + Send> {
+        let (mut bar, total) = (Bar::start(), self.file.bytes);
+        let pieces = pieces_of_part(&self.path, self.range.clone(), FILE_PIECE_BYTES);
+        Box::new(pieces.zip(0..).map(move |(piece, count)| {
+            bar.show(count * FILE_PIECE_BYTES as u64, total);
+            piece
+        }))
+    }
 }

@@ -6,6 +6,7 @@ pub mod change;
 pub mod deploy;
 pub mod file;
 pub mod logs;
+pub mod progress;
 pub mod rollout;
 pub mod status;
 pub mod units;

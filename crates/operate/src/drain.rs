@@ -1,9 +1,10 @@
-//! `cairn worker drain`. The cluster runs a drain; this command starts it, and reports how far it is.
+//! Drains a worker. The cluster runs a drain; this starts it, and reports how far it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cairn_jobs::worker::WorkerName;
+use cairn_jobs::progress::Progress;
+use cairn_jobs::{note, warning};
 use cairn_model::ids::NodeId;
 use cairn_model::limits::{KILL_GRACE_MAX, UPDATE_PATIENCE};
 use cairn_model::proto::v1::departure::State;
@@ -12,13 +13,11 @@ use cairn_model::proto::v1::{JobSummary, Task, TaskPhase, Unplaceable, Volume, W
 use cairn_model::rules::format;
 use cairn_model::rules::publish::is_fit;
 use cairn_model::rules::service::volume_names;
-use cairn_model::rules::task::current;
+use cairn_model::rules::task::{self, current};
 use cairn_sdk::client::Client;
-use cairn_sys::terminal::progress::Bar;
-use clap::Args;
 
-use super::worker::{title, titles};
-use crate::{Failure, Output, job, output, task, vm};
+use crate::worker::{title, titles};
+use crate::{Failure, job, volume};
 
 /// Interval between polls of what is left on a worker.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,58 +26,58 @@ const STUCK_AFTER: Duration = Duration::from_secs(2);
 /// The tasks that a message names.
 const NAMED_MAX: usize = 20;
 
-/// The arguments of `drain`.
-#[derive(Args)]
+/// How a worker is drained.
+#[derive(Clone, Copy, Debug)]
 pub struct Drain {
-    /// Name or id of the worker, as `list` shows it
-    pub(super) worker: WorkerName,
-    /// Wait until no service runs on it any more, and name the tasks that do; the exit status is 1 if one cannot be moved
-    #[arg(long)]
-    wait: bool,
-    /// Like --wait, and also wait until its tasks and the steps of jobs have ended
-    #[arg(long)]
-    wait_tasks: bool,
-    /// Move the volumes of its VMs and services to other workers, and wait for that; each runs until its own turn
-    #[arg(long)]
-    move_volumes: bool,
+    /// Its member id.
+    pub worker: NodeId,
+    /// Waits until no service runs on it.
+    pub waits: bool,
+    /// Also waits until its tasks and the steps of jobs have ended.
+    pub waits_for_tasks: bool,
+    /// Moves its volumes to other workers, and waits for that.
+    pub moves_volumes: bool,
 }
 
 impl Drain {
-    pub(super) async fn run(&self, client: &Client, id: NodeId) -> Result<(), Failure> {
+    /// Starts the drain. It fails if something that it waits for cannot leave.
+    pub async fn run(&self, client: &Client, progress: &dyn Progress) -> Result<(), Failure> {
+        let id = self.worker;
         let client = &client.in_namespace("");
         if !client.list_workers().await?.iter().any(|worker| worker.id == id.0) {
             return Err(Failure::Refused(format!("there is no worker {id}; see: cairn worker list")));
         }
-        let moved = if self.move_volumes && !client.is_before(format::MOVES).await? {
+        let moved = if self.moves_volumes && !client.is_before(format::MOVES).await? {
             client.drain_with_volumes(id).await?;
-            wait_for_volumes(client, id).await
+            wait_for_volumes(client, progress, id).await
         } else {
             client.set_worker_status(id, WorkerStatus::Draining).await?;
-            if self.move_volumes { move_volumes(client, id).await } else { Ok(()) }
+            if self.moves_volumes { move_volumes(client, progress, id).await } else { Ok(()) }
         };
-        if moved.is_err() || !self.wait && !self.wait_tasks {
-            remaining(client, id).await?.stuck.iter().for_each(|line| tell!("warning: {line}"));
+        if moved.is_err() || !self.waits && !self.waits_for_tasks {
+            remaining(client, id).await?.stuck.iter().for_each(|line| warning!(progress, "{line}"));
             return moved;
         }
         // An instance that cannot move is no reason to reboot under running tasks.
-        let moved = match wait_moved(client, id).await {
-            Err(failure) if !self.wait_tasks || !matches!(failure, Failure::Refused(_)) => return Err(failure),
+        let moved = match wait_moved(client, progress, id).await {
+            Err(failure) if !self.waits_for_tasks || !matches!(failure, Failure::Refused(_)) => return Err(failure),
             moved => moved,
         };
-        let mut tasks = task::list(client).await?;
+        let mut tasks = crate::task::list(client).await?;
         tasks.retain(|task| task.instance.is_none() && is_on(task, id));
-        if !tasks.is_empty() && !self.wait_tasks {
-            tell!(
-                "warning: worker {} still runs {}; to wait for them: cairn worker drain {id} --wait-tasks",
+        if !tasks.is_empty() && !self.waits_for_tasks {
+            warning!(
+                progress,
+                "worker {} still runs {}; to wait for them: cairn worker drain {id} --wait-tasks",
                 title(client, id.0).await,
                 named(&tasks)
             );
         }
-        if self.wait_tasks || tasks.is_empty() {
-            wait_for_tasks(client, id, tasks).await?;
+        if self.waits_for_tasks || tasks.is_empty() {
+            wait_for_tasks(client, progress, id, tasks).await?;
             moved?;
             let worker = title(client, id.0).await;
-            tell!("nothing runs on worker {worker} any more");
+            note!(progress, "nothing runs on worker {worker} any more");
         }
         Ok(())
     }
@@ -105,7 +104,12 @@ async fn check_draining(client: &Client, id: NodeId, keeps: impl FnOnce() -> Str
     }
 }
 
-async fn wait_for_tasks(client: &Client, id: NodeId, mut tasks: Vec<Task>) -> Result<(), Failure> {
+async fn wait_for_tasks(
+    client: &Client,
+    progress: &dyn Progress,
+    id: NodeId,
+    mut tasks: Vec<Task>,
+) -> Result<(), Failure> {
     let mut told = 0;
     while let Some(first) = tasks.first() {
         if !client.get_task(By::Id(first.id)).await?.found.is_some_and(|task| is_on(&task, id)) {
@@ -113,7 +117,7 @@ async fn wait_for_tasks(client: &Client, id: NodeId, mut tasks: Vec<Task>) -> Re
             continue;
         }
         if std::mem::replace(&mut told, tasks.len()) != tasks.len() {
-            tell!("worker {} still runs {}", title(client, id.0).await, named(&tasks));
+            note!(progress, "worker {} still runs {}", title(client, id.0).await, named(&tasks));
         }
         check_draining(client, id, || named(&tasks)).await?;
         client.pause(POLL_INTERVAL).await;
@@ -122,7 +126,7 @@ async fn wait_for_tasks(client: &Client, id: NodeId, mut tasks: Vec<Task>) -> Re
 }
 
 /// What the drain of a volume's home does with it, unless it is moving.
-pub(super) fn departure(volume: &Volume) -> Option<String> {
+pub fn departure(volume: &Volume) -> Option<String> {
     let departure = volume.departure.as_ref()?;
     Some(match (departure.state(), &*departure.why) {
         (State::Moving, _) => return None,
@@ -134,11 +138,11 @@ pub(super) fn departure(volume: &Volume) -> Option<String> {
 }
 
 /// Waits until the cluster has moved every volume off a worker, or can move no other.
-async fn wait_for_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
+async fn wait_for_volumes(client: &Client, progress: &dyn Progress, id: NodeId) -> Result<(), Failure> {
     // The drain goes on during an election, so the wait does, too.
     let client = &client.with_timeout(client.timeout().max(Duration::from_secs(30)));
-    let title = titles(client, Output::Table).await;
-    let (mut told, mut unchanged, mut bar) = (BTreeMap::<String, String>::new(), Duration::ZERO, Bar::start());
+    let title = titles(client).await;
+    let (mut told, mut unchanged, mut bar) = (BTreeMap::<String, String>::new(), Duration::ZERO, progress.bar());
     loop {
         let all = client.list_volumes().await?.volumes;
         let left: Vec<&Volume> = all.iter().filter(|it| it.home == id.0 && it.departure.is_some()).collect();
@@ -149,21 +153,21 @@ async fn wait_for_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
         unchanged += POLL_INTERVAL;
         for volume in all.iter().filter(|it| it.home != id.0 || it.departure.is_some()) {
             let order = volume.orders.first().cloned().unwrap_or_default();
-            let progress = order.progress.unwrap_or_default();
+            let copied = order.progress.unwrap_or_default();
             let text = match departure(volume) {
                 _ if volume.home != id.0 && !told.contains_key(&volume.name) => continue,
                 _ if volume.home != id.0 => format!("is on worker {}", title(volume.home)),
                 Some(text) => text,
-                None if progress.trouble.is_empty() => "is being moved".into(),
-                None => format!("is being moved; retrying after: {}", progress.trouble),
+                None if copied.trouble.is_empty() => "is being moved".into(),
+                None => format!("is being moved; retrying after: {}", copied.trouble),
             };
             if told.insert(volume.name.clone(), text.clone()).as_ref() != Some(&text) {
                 bar.clear();
-                tell!("{}", output::printable(format!("the volume of {} {text}", volume.owner()).as_bytes()));
+                note!(progress, "the volume of {} {text}", volume.owner());
                 unchanged = Duration::ZERO;
             }
-            if progress.total_bytes > 0 {
-                bar.show(progress.done_bytes, progress.total_bytes);
+            if copied.total_bytes > 0 {
+                bar.show(copied.done_bytes, copied.total_bytes);
             }
         }
         if all.iter().any(|volume| volume.home == id.0 && !volume.is_deleted) {
@@ -189,14 +193,14 @@ async fn wait_for_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
 
 /// Moves the volumes of VMs off a worker of a cluster before format 8, which runs no moves itself. One that cannot be
 /// moved does not keep the others there.
-async fn move_volumes(client: &Client, id: NodeId) -> Result<(), Failure> {
+async fn move_volumes(client: &Client, progress: &dyn Progress, id: NodeId) -> Result<(), Failure> {
     let mut left = Vec::new();
-    for (name, _) in super::volume::on_worker(client, id).await? {
+    for (name, _) in volume::on_worker(client, id).await? {
         check_draining(client, id, || format!("the volume of {name}")).await?;
-        match vm::orders::move_volume(client, &name, 0, false).await {
-            Ok(home) => tell!("the volume of {name} is on worker {}", title(client, home).await),
+        match volume::orders::move_volume(client, progress, &name, 0, false).await {
+            Ok(home) => note!(progress, "the volume of {name} is on worker {}", title(client, home).await),
             Err(failure) => {
-                tell!("{failure}");
+                note!(progress, "{failure}");
                 left.push(name);
             }
         }
@@ -247,7 +251,7 @@ async fn remaining(client: &Client, id: NodeId) -> Result<Remaining, Failure> {
         }
         let known = remaining.stuck.len();
         let hint = if volume_names(&spec).is_empty() { "" } else { "; add --move-volumes" };
-        let unplaceable = job::plan::placement(client, &spec).await?.unwrap_or_default().unplaceable;
+        let unplaceable = job::check::placement(client, &spec).await?.unwrap_or_default().unplaceable;
         let line = |it: &Unplaceable| {
             format!("{}/{} cannot be moved, and keeps running: {}{hint}", job.name, it.place, it.why)
         };
@@ -283,7 +287,7 @@ async fn stuck_versions(client: &Client, there: &[Task], others: &[Task]) -> Res
 }
 
 /// Waits until no service has an instance on a worker, and reports those that remain.
-async fn wait_moved(client: &Client, id: NodeId) -> Result<(), Failure> {
+async fn wait_moved(client: &Client, progress: &dyn Progress, id: NodeId) -> Result<(), Failure> {
     let (mut told, mut unchanged) = (Vec::new(), Duration::ZERO);
     // Other instances may be about to free the room that seems to be missing.
     let mut stuck_for = Duration::ZERO;
@@ -298,7 +302,7 @@ async fn wait_moved(client: &Client, id: NodeId) -> Result<(), Failure> {
         stuck_for = if is_stuck { stuck_for + POLL_INTERVAL } else { Duration::ZERO };
         unchanged = if names == told { unchanged + POLL_INTERVAL } else { Duration::ZERO };
         if stuck_for >= STUCK_AFTER || unchanged >= UPDATE_PATIENCE + KILL_GRACE_MAX {
-            stuck.iter().for_each(|line| tell!("{line}"));
+            stuck.iter().for_each(|line| note!(progress, "{line}"));
             let text =
                 format!("worker {worker} is draining, and still runs {}; see: cairn job status", names.join(", "));
             return Err(Failure::Refused(text));
@@ -306,7 +310,7 @@ async fn wait_moved(client: &Client, id: NodeId) -> Result<(), Failure> {
         if names != told {
             // An instance and its retired predecessor have the same name.
             let distinct = Vec::from_iter(BTreeSet::from_iter(names.iter().map(String::as_str)));
-            tell!("still on worker {worker}: {}", distinct.join(", "));
+            note!(progress, "still on worker {worker}: {}", distinct.join(", "));
             told = names;
         }
         client.pause(POLL_INTERVAL).await;

@@ -65,7 +65,7 @@ impl Deploy {
         let wasm = options.package.get_or_insert_default().wasm.get_or_insert_default();
         self.keys.iter().for_each(|keys| wasm.keys.clone_from(keys));
         self.allow.iter().for_each(|allow| wasm.allow = allow.iter().filter(|it| !it.is_empty()).cloned().collect());
-        job::run(connection, spec, Some(replaces), &sources).await
+        job::change::run(connection, spec, Some(replaces), crate::upload::blobs(sources)).await
     }
 }
 
@@ -89,7 +89,7 @@ pub(super) async fn all(client: &Client) -> Result<Vec<ApplicationStatus>, Failu
             ..Default::default()
         })
     };
-    match job::all(client).await {
+    match cairn_operate::job::all(client).await {
         // A user of actors need not be allowed to view any namespace.
         Err(Failure::Client(ClientError::Rejected(Reject::Auth(_)))) => Ok(Vec::new()),
         jobs => Ok(jobs?.into_iter().filter_map(status).collect()),

@@ -289,7 +289,7 @@ impl Auth {
         }
         if let Self::Role { command: Role::Delete(Named { name }) } = self {
             let has_role = |spec: &JobSpec| spec.steps.iter().flat_map(|step| &step.options).any(|it| it.role == *name);
-            let jobs = crate::job::all(&client).await.unwrap_or_default();
+            let jobs = cairn_operate::job::all(&client).await.unwrap_or_default();
             for spec in jobs.into_iter().filter_map(|summary| summary.spec).filter(has_role) {
                 tell!("warning: the job {} has this role, so its attempts have no permissions any more", spec.name);
             }

@@ -127,7 +127,7 @@ impl Cluster {
 
 pub(super) async fn remove(client: &Client, id: NodeId, output: Output) -> Result<(), Failure> {
     // Without a majority this fails, and the removal says why.
-    let mut stranded = super::volume::on_worker(client, id).await.unwrap_or_default();
+    let mut stranded = cairn_operate::volume::on_worker(client, id).await.unwrap_or_default();
     stranded.extend(super::volume::of_services_on(client, id).await.unwrap_or_default());
     let held = super::worker::held_tasks(client, id).await.unwrap_or_default();
     let worker = if stranded.is_empty() { String::new() } else { super::worker::title(client, id.0).await };

@@ -5,7 +5,6 @@ pub(crate) mod audit;
 pub(crate) mod auth;
 pub(crate) mod cluster;
 pub(crate) mod debug;
-mod drain;
 mod host_path;
 pub(crate) mod maintenance;
 pub(crate) mod namespace;

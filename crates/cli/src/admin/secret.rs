@@ -15,7 +15,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use crate::units::time_text;
-use crate::{Connection, Failure, Output, job, output};
+use crate::{Connection, Failure, Output, output};
 
 /// A reseal has no effect on a secret that is set meanwhile, so it may take further rounds.
 const RESEAL_ROUNDS: usize = 5;
@@ -110,7 +110,7 @@ async fn advise(client: &Client, name: &str, existed: bool) -> Result<(), Failur
         }
     }
     if existed {
-        for spec in job::all(client).await?.into_iter().flat_map(|summary| summary.spec) {
+        for spec in cairn_operate::job::all(client).await?.into_iter().flat_map(|summary| summary.spec) {
             let mut variables = spec.steps.iter().flat_map(|step| &step.options).flat_map(|options| &options.secrets);
             if spec.service.is_some() && variables.any(|variable| variable.name == namespace::split(name).1) {
                 tell!("running instances of {0} keep the former value until: cairn job restart {0}", spec.name);

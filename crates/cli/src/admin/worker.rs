@@ -10,12 +10,13 @@ use cairn_model::proto::v1::{Counted, DeclareDead, FreeCachesReply, Member, Memb
 use cairn_model::rules::member::is_server;
 use cairn_model::rules::scheduling::{self, units_of};
 use cairn_model::rules::task;
+pub(crate) use cairn_operate::worker::{Titles, title};
 use cairn_sdk::client::Client;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::drain::Drain;
 use super::host_path::{self, Access, PathOfWorker};
+use crate::progress::Stderr;
 use crate::units::bytes_text;
 use crate::{Connection, Failure, Output, output};
 
@@ -89,6 +90,22 @@ pub enum WorkerCommand {
     },
 }
 
+/// The arguments of `drain`.
+#[derive(Args)]
+pub struct Drain {
+    /// Name or id of the worker, as `list` shows it
+    worker: WorkerName,
+    /// Wait until no service runs on it any more, and name the tasks that do; the exit status is 1 if one cannot be moved
+    #[arg(long)]
+    wait: bool,
+    /// Like --wait, and also wait until its tasks and the steps of jobs have ended
+    #[arg(long)]
+    wait_tasks: bool,
+    /// Move the volumes of its VMs and services to other workers, and wait for that; each runs until its own turn
+    #[arg(long)]
+    move_volumes: bool,
+}
+
 /// A worker, and its member if the caller may see that.
 type Listed = (Worker, Option<Member>);
 
@@ -135,20 +152,10 @@ pub(crate) async fn optional_id(client: &Client, name: &Option<WorkerName>) -> R
     }
 }
 
-/// A worker's id for a message, with its name if that can be found.
-pub(crate) async fn title(client: &Client, id: u64) -> String {
-    titles(client, Output::Table).await(id)
-}
-
-/// What [`titles`] returns.
-pub(crate) type Titles<'a> = &'a dyn Fn(u64) -> String;
-
 /// Formats workers' ids for a column. Only a table for people has their names.
 pub(crate) async fn titles(client: &Client, output: Output) -> impl Fn(u64) -> String + use<> {
-    // The command's own request reports an outage, and should not have to wait long for this one.
-    let client = client.with_timeout(client.timeout().min(std::time::Duration::from_secs(2)));
-    let workers = if output == Output::Table { client.list_workers().await.unwrap_or_default() } else { Vec::new() };
-    move |id| workers.iter().find(|it| it.id == id).map_or(id.to_string(), scheduling::title)
+    let title = if output == Output::Table { Some(cairn_operate::worker::titles(client).await) } else { None };
+    move |id| title.as_ref().map_or(id.to_string(), |title| title(id))
 }
 
 fn list(output: Output, workers: &[Listed]) {
@@ -290,7 +297,13 @@ impl WorkerCommand {
             }
             Self::Drain(drain) => {
                 let id = id_of(&client, &drain.worker).await?;
-                drain.run(&client, id).await?;
+                let drain = cairn_operate::drain::Drain {
+                    worker: id,
+                    waits: drain.wait,
+                    waits_for_tasks: drain.wait_tasks,
+                    moves_volumes: drain.move_volumes,
+                };
+                drain.run(&client, &Stderr).await?;
                 (id, WorkerStatus::Draining)
             }
             Self::Resume { worker } => {

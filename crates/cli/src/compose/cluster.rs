@@ -20,8 +20,9 @@ use super::defaults::Defaults;
 use super::load::{Project, job_name};
 use super::secrets::{Prefixes, Secrets};
 use super::volumes::{EXTERNAL, Held};
-use crate::admin::volume::backups;
+use crate::progress::Stderr;
 use crate::{Connection, Failure, Output, job, output};
+use cairn_operate::volume::backups;
 
 pub(super) const POLL: Duration = Duration::from_millis(200);
 /// How many polls a worker has to report a volume: half a minute.
@@ -47,7 +48,7 @@ impl Cluster {
         check_name("project", project).map_err(Failure::usage)?;
         let namespace = super::namespace(connection).to_owned();
         let client = connection.client()?.in_namespace(&namespace);
-        let specs = job::all(&client).await?.into_iter().flat_map(|summary| summary.spec);
+        let specs = cairn_operate::job::all(&client).await?.into_iter().flat_map(|summary| summary.spec);
         let jobs = specs
             .filter(|it| namespace::of(&it.name) == namespace)
             .map(|it| (namespace::split(&it.name).1.into(), it))
@@ -233,7 +234,7 @@ impl Cluster {
                         if !live.is_empty()
                             && live.iter().all(|task| job::service::health(task) == Health::Unreachable) =>
                     {
-                        job::service::tell_silent(&self.client, name).await?;
+                        cairn_operate::job::verbs::report_unreachable(&self.client, &Stderr, name).await?;
                         break;
                     }
                     Some(_) => self.client.pause(POLL).await,
@@ -262,7 +263,7 @@ impl Cluster {
                 continue;
             }
             tell!("backing {owner} up, because the next up may be an update");
-            if let Err(failure) = backups::store_quietly(&self.client, owner.clone()).await {
+            if let Err(failure) = backups::store(&self.client, &Stderr, &owner, false).await {
                 tell!("warning: no backup of {owner} precedes the next up: {failure}");
             }
         }

@@ -12,7 +12,9 @@ use super::cluster::Cluster;
 use super::images::{Policy, is_built};
 use super::load::Project;
 use super::{job_file, parse};
-use crate::{Connection, Failure, Output, job, output, upload};
+use crate::progress::Stderr;
+use crate::{Connection, Failure, Output, output};
+use cairn_operate::job::put::Put;
 
 /// Jobs in groups, each after those that it depends on. Without a file, those with volumes come first.
 fn stages(cluster: &Cluster, project: Option<&Project>, mut left: Vec<String>) -> Vec<Vec<String>> {
@@ -71,18 +73,20 @@ pub(super) async fn start(
     }
     let start_one = async |name: &String| {
         let reply = client.get_job(name).await?;
-        let spec = job::newest(&reply);
+        let spec = cairn_jobs::status::newest(&reply);
         let runs_once = spec.service.is_none() && spec.schedule.is_empty();
         let report = match reply.job {
             // A migration runs again only if it is named.
             Some(_) if runs_once && services.is_empty() => return Ok(None),
             Some(row) if row.stopped || runs_once => {
-                job::deploy(client, spec, Some(row.version), job::Tracking::None).await?
+                Put { spec, replaces: Some(row.version), ..Put::default() }.deploy(client, &Stderr).await?
             }
-            Some(_) if restarts && spec.service.is_some() => job::restart(client, &spec.name).await?,
+            Some(_) if restarts && spec.service.is_some() => {
+                cairn_operate::job::verbs::restart(client, &Stderr, &spec.name).await?
+            }
             Some(_) | None => return Ok(None),
         };
-        if report.is_success { Ok(Some(name.clone())) } else { Err(Failure::Refused(report.words)) }
+        if report.is_success() { Ok(Some(name.clone())) } else { Err(Failure::Refused(report.to_string())) }
     };
     let mut started = Vec::new();
     for stage in stages(cluster, project, jobs) {
@@ -136,7 +140,7 @@ impl Pull {
                 Err(failure) if self.ignore_pull_failures => tell!("warning: {failure}"),
                 pinned => pinned?,
             }
-            upload::send(&cluster.client, &local.sources).await?;
+            cairn_operate::workstation::upload(&cluster.client, &Stderr, &local.blobs).await?;
             let image = options_of(&local.draft.spec).and_then(|options| options.image());
             rows.extend(image.map(|image| vec![image.name.clone(), image.digest.clone()]));
         }

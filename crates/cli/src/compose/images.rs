@@ -13,8 +13,8 @@ use jiff::SpanRelativeTo;
 use super::cluster::Cluster;
 use super::service::Service;
 use crate::Failure;
-use crate::job::file::Local;
 use crate::package::known;
+use cairn_operate::workstation::LocalJob;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Policy {
@@ -64,13 +64,13 @@ impl Cluster {
     pub(super) async fn pin(
         &mut self,
         service: &Service,
-        local: &mut Local,
+        local: &mut LocalJob,
         policy: Option<Policy>,
     ) -> Result<(), Failure> {
         let about = |failure: Failure| failure.about(format_args!("service {}", service.name));
         let file = local.draft.packages.first_mut().and_then(|(_, package)| package.image.as_mut());
         let Some(file) = file.filter(|_| !is_built(service)) else {
-            return local.pin(Some(&self.client)).await.map_err(about);
+            return local.pin(&crate::workstation::ThisMachine::default(), Some(&self.client)).await.map_err(about);
         };
         let is_remembered = policy.is_some() || self.row.images.iter().any(|image| image.name == file.name);
         let job = self.job_of(&service.name);
@@ -89,7 +89,7 @@ impl Cluster {
         }
         file.kept.clone_from(&kept);
         file.is_remembered = is_remembered;
-        local.pin(Some(&self.client)).await.map_err(about)?;
+        local.pin(&crate::workstation::ThisMachine::default(), Some(&self.client)).await.map_err(about)?;
 
         let Some(image) = of_job(&local.draft.spec).filter(|_| is_remembered) else { return Ok(()) };
         let is_same_tag =

@@ -49,8 +49,8 @@ use self::fields::Notes;
 pub(crate) use self::load::Source;
 use self::load::{Files, Project, label};
 use self::service::Service;
-use crate::job::file::Local;
 use crate::{Connection, Failure};
+use cairn_operate::workstation::LocalJob;
 
 /// The commands for Compose files.
 #[derive(Subcommand)]
@@ -249,6 +249,7 @@ fn services(project: &Project, setting: &mut Setting, builder: Builder, warns: b
 }
 
 /// Reads the text of a service's job, as a file in `dir`.
-fn parse(service: &Service, text: &str, dir: &Path) -> Result<Local, Fault> {
-    Local::parse(text, &dir.join(&service.job), &[]).context(|| format!("convert the service {}", service.name))
+fn parse(service: &Service, text: &str, dir: &Path) -> Result<LocalJob, Fault> {
+    crate::workstation::parse_job(text, &dir.join(&service.job), &[])
+        .context(|| format!("convert the service {}", service.name))
 }

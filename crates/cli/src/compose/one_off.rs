@@ -20,9 +20,10 @@ use super::load::Source;
 use super::prepare::Preparation;
 use super::service::{Service, as_text};
 use super::up::run_all;
-use crate::task::follow::follow;
+use crate::progress::Stderr;
 use crate::units::whole;
 use crate::{Connection, Failure, task};
+use cairn_operate::task::follow::follow;
 
 /// What the name of a one-off's job has between its service and its number.
 pub(super) const INFIX: &str = "--run-";
@@ -262,7 +263,7 @@ impl Run {
         let id = run.steps.first().map_or(0, |step| step.task);
         if !has_input {
             let mut output = task::run::Output::open(false)?;
-            let ended = follow(client, TaskId(id), &mut output).await?;
+            let ended = follow(client, &Stderr, TaskId(id), &mut output).await?;
             return Ok(output.end(&ended, task::status_of(&ended)));
         }
         await_start(client, id).await?;

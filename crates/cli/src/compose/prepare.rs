@@ -21,7 +21,8 @@ use super::load::Project;
 use super::secrets::Secrets;
 use super::service::Service;
 use super::{defaults, job_file, parse, volumes};
-use crate::{Failure, job, upload};
+use crate::Failure;
+use crate::progress::Stderr;
 
 /// How many polls the creation of a volume may take, with the download of its image: ten minutes.
 const CREATION_POLLS: u32 = 3_000;
@@ -113,7 +114,7 @@ impl Preparation<'_> {
             let policy =
                 self.pull.or(service.pull_policy).or(self.setting.has_docker_defaults.then_some(Policy::Missing));
             self.cluster.pin(service, &mut local, policy).await?;
-            let (mut spec, sources) = (local.draft.spec, local.sources);
+            let (mut spec, sources) = (local.draft.spec, local.blobs);
             let stored = client.get_job(&spec.name).await?;
             if local.draft.keeps_count {
                 keep_count(&mut spec, &stored);
@@ -129,21 +130,21 @@ impl Preparation<'_> {
                 }
                 service.routes.retain(|route| !route.hosts.is_empty());
             }
-            if let Some(why) = job::plan::objection(client, &planned, &stored).await? {
+            if let Some(why) = cairn_operate::job::check::objection(client, &planned, &stored).await? {
                 return Err(Failure::Refused(format!("service {}: {why}; nothing is changed", service.name)));
             }
             defaults::warn_of_update(
                 service,
-                &job::newest(&stored),
+                &cairn_jobs::status::newest(&stored),
                 &spec,
                 policy.is_some() || images::is_built(service),
             );
             specs.push(spec);
             // The next service then pulls no layer again.
-            upload::send(client, &sources).await?;
+            cairn_operate::workstation::upload(client, &Stderr, &sources).await?;
         }
 
-        if let Some(why) = crate::route::conflict(specs.iter()) {
+        if let Some(why) = cairn_operate::route::conflict(specs.iter()) {
             return Err(Failure::Refused(format!("{why}; nothing is changed")));
         }
         Ok(specs)
@@ -209,7 +210,7 @@ async fn best_worker(client: &Client, owner: &str, specs: &[JobSpec]) -> Result<
         // The plan leaves out instances that would stay as they are.
         options.project.clear();
     }
-    let plan = job::plan::placement(client, &spec).await?.unwrap_or_default();
+    let plan = cairn_operate::job::check::placement(client, &spec).await?.unwrap_or_default();
     let mut candidates = plan.tasks.iter().flat_map(|task| &task.choice).flat_map(|choice| &choice.candidates);
     Ok(candidates.next().map(|best| NodeId(best.worker)))
 }

@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 use super::application::{Setting, select};
 use super::cluster::Cluster;
 use super::load::Project;
-use crate::task::follow::show_from;
 use crate::task::printer::{self, Printer, Selection};
+use crate::task::show::show_from;
 use crate::units::whole;
 use crate::{Failure, Output, job, output};
 

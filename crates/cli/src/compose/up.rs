@@ -20,8 +20,10 @@ use super::load::{Files, Source};
 use super::prepare::Preparation;
 use super::service::Service;
 use super::{import, volumes};
-use crate::admin::volume::backups;
+use crate::progress::Stderr;
 use crate::{Connection, Failure, Output, job, output};
+use cairn_operate::job::put::Put;
+use cairn_operate::volume::backups;
 
 #[derive(Args)]
 pub(crate) struct Up {
@@ -101,8 +103,8 @@ impl Up {
             let is_unchanged = cluster.jobs.get(&service.job).is_some_and(|before| is_alike(before, spec));
             let runs = cluster.client.get_job(&spec.name).await?.job.is_some_and(|job| !job.stopped);
             if failed.is_empty() && is_named && is_unchanged && runs && !service.runs_once {
-                let report = job::restart(&cluster.client, &spec.name).await?;
-                failed.extend((!report.is_success).then_some(report.words));
+                let report = cairn_operate::job::verbs::restart(&cluster.client, &Stderr, &spec.name).await?;
+                failed.extend((!report.is_success()).then_some(report.to_string()));
             }
         }
         secrets.prune(&cluster.client, cluster.own().map(|(name, _)| name)).await?;
@@ -154,7 +156,7 @@ async fn back_up_what_updates_use(
     }
     for held in setting.stored.volumes.iter().filter(|held| held.is_own && jobs.contains(job_of(&held.owner))) {
         tell!("backing {} up before the update of {}", held.owner, updated.join(", "));
-        let stored = backups::store_quietly(&cluster.client, cluster.client.qualified(&held.owner)).await;
+        let stored = backups::store(&cluster.client, &Stderr, &cluster.client.qualified(&held.owner), false).await;
         stored.map_err(|failure| {
             failure.about(format_args!("no service is updated or started, because {} has no backup", held.owner))
         })?;
@@ -187,16 +189,16 @@ fn warn(preparation: &Preparation<'_>, services: &[Service]) {
     }
 }
 
-async fn deploy(client: &Client, spec: &JobSpec) -> Result<job::Report, Failure> {
+async fn deploy(client: &Client, spec: &JobSpec) -> Result<cairn_operate::job::Outcome, Failure> {
     let earlier = client.get_job(&spec.name).await?.runs.pop().filter(|it| it.phase() == RunPhase::Running);
     // A run that has not begun gives way to the new one.
     if let Some(run) = earlier
         .filter(|it| spec.schedule.is_empty() && it.steps.iter().any(|step| step.phase() == v1::TaskPhase::Running))
     {
         tell!("{0}: an earlier run comes first; to end it: cairn job stop {0}", spec.name);
-        job::await_run(client, &spec.name, run.run).await?;
+        cairn_operate::job::run::await_run(client, &Stderr, &spec.name, run.run).await?;
     }
-    job::deploy(client, spec.clone(), None, job::Tracking::None).await
+    Put { spec: spec.clone(), replaces: None, ..Put::default() }.deploy(client, &Stderr).await
 }
 
 /// Runs each job as soon as its dependencies are healthy or complete. Returns what has failed. Without `format`, it
@@ -228,13 +230,13 @@ pub(super) async fn run_all(
             continue;
         }
         let report = report?;
-        let is_up = report.is_success;
+        let is_up = report.is_success();
         match format {
-            Some(Output::Json) => drop(documents.insert(services[at].name.clone(), report.document)),
-            Some(output) => drop(report.print(output)),
-            None => tell!("{}", report.words),
+            Some(Output::Json) => drop(documents.insert(services[at].name.clone(), job::change::document(&report))),
+            Some(output) => drop(job::change::print(output, &report)),
+            None => tell!("{report}"),
         }
-        results.insert(&services[at].name, if is_up { Ok(()) } else { Err(report.words) });
+        results.insert(&services[at].name, if is_up { Ok(()) } else { Err(report.to_string()) });
         if is_up {
             waiting.append(&mut failing);
         } else if !services[at].runs_once

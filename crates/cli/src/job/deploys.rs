@@ -1,20 +1,19 @@
-//! `cairn deploy`, and the recording of `cairn job run` and `cairn job revert`.
+//! `cairn deploy`.
 
 use cairn_jobs::deploy::result_text;
 use cairn_model::limits::DEPLOYS_KEPT;
-use cairn_model::proto::v1::change_deploy::Change;
-use cairn_model::proto::v1::{BeginDeploy, Deploy, DeployState, JobChange, ListDeploys};
-use cairn_model::rules::{deploy, format, namespace};
-use cairn_sdk::client::Client;
+use cairn_model::proto::v1::{Deploy, DeployState, ListDeploys};
+use cairn_model::rules::{deploy, format};
+use cairn_operate::deploy::find;
+use cairn_operate::job::POLL_INTERVAL;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::LOOK;
 use crate::units::{time_text, whole};
 use crate::{Connection, Failure, Output, output};
 
 /// The exit status if a newer deploy has taken over.
-pub(super) const SUPERSEDED: i32 = 6;
+pub(crate) const SUPERSEDED: i32 = 6;
 
 const HEAD: [&str; 7] = ["ID", "BEGAN", "AUTHOR", "OF", "NOTE", "STATE", "RESULT"];
 
@@ -44,36 +43,11 @@ pub enum DeployCommand {
 pub struct Note {
     /// Text that the cluster stores with this deploy, such as a commit; see `cairn deploy list`
     #[arg(long, default_value = "", hide_default_value = true, value_parser = parse_note, value_name = "TEXT")]
-    pub(super) note: String,
+    pub(crate) note: String,
 }
 
 fn parse_note(text: &str) -> Result<String, String> {
     deploy::check_note(text).map(|()| text.into()).map_err(|reject| reject.to_string())
-}
-
-/// The deploy to which the put of a job belongs.
-#[derive(Clone, Copy)]
-pub(crate) enum Tracking<'a> {
-    None,
-    /// That of a folder, by its id. The put is refused once that has ended.
-    Within(&'a str),
-    /// A new one, with this note.
-    Own(&'a str),
-}
-
-impl Tracking<'_> {
-    /// Stores a change's own deploy. The change has been made, so a failure only warns.
-    pub(super) async fn record(self, client: &Client, change: JobChange) {
-        let Self::Own(note) = self else { return };
-        if note.is_empty() && client.is_before(format::DEPLOYS).await.unwrap_or(true) {
-            return;
-        }
-        let namespace = namespace::of(&change.job).into();
-        let begin = BeginDeploy { namespace, note: note.into(), folder: String::new(), change: Some(change) };
-        if let Err(error) = client.change_deploy(Change::Begin(begin)).await {
-            tell!("warning: the job is stored, but `cairn deploy list` may not show that: {error}");
-        }
-    }
 }
 
 impl DeployCommand {
@@ -93,7 +67,7 @@ impl DeployCommand {
             Self::Status { id, wait } => {
                 let mut deploy = find(&client, id).await?;
                 while *wait && !deploy.state().is_final() {
-                    client.pause(LOOK).await;
+                    client.pause(POLL_INTERVAL).await;
                     deploy = find(&client, id).await?;
                 }
                 output::one(connection.output, &document(&deploy), &HEAD, &row(&deploy));
@@ -104,11 +78,6 @@ impl DeployCommand {
             }
         }
     }
-}
-
-pub(super) async fn find(client: &Client, id: &str) -> Result<Deploy, Failure> {
-    let mut found = client.list_deploys(ListDeploys { id: client.qualified(id), limit: 0 }).await?;
-    found.pop().ok_or_else(|| Failure::Refused(format!("there is no deploy {id}; see: cairn deploy list")))
 }
 
 fn row(deploy: &Deploy) -> Vec<String> {

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use cairn_jobs::file;
+use cairn_operate::apply::order;
+use cairn_operate::job::find;
 use serde_json::json;
 
-use super::apply::{order, plan};
-use super::file::{Local, Vars};
-use super::find;
+use super::file::{Vars, read};
+use crate::workstation::ThisMachine;
 use crate::{Connection, Failure, Output, output};
 
 pub(super) async fn export(connection: &Connection, name: &str, version: Option<u64>) -> Result<(), Failure> {
@@ -36,7 +37,7 @@ pub(super) async fn export(connection: &Connection, name: &str, version: Option<
 pub(super) async fn validate(connection: &Connection, given: &[PathBuf], vars: &Vars) -> Result<i32, Failure> {
     let mut paths = Vec::new();
     for path in given {
-        let files = if path.is_dir() { plan::paths(path)? } else { [path.clone()].into() };
+        let files = if path.is_dir() { super::file::paths(path, ".toml")? } else { [path.clone()].into() };
         if files.is_empty() {
             return Err(Failure::Refused(format!("{} has no *.toml file", path.display())));
         }
@@ -46,8 +47,10 @@ pub(super) async fn validate(connection: &Connection, given: &[PathBuf], vars: &
     let mut documents = Vec::new();
     for path in &paths {
         let file = path.display().to_string();
-        let checked = match Local::read(path, vars, connection) {
-            Ok(mut local) => local.pin(None).await.map(|()| local).map_err(|failure| failure.about(&file)),
+        let checked = match read(path, vars, connection) {
+            Ok(mut local) => {
+                local.pin(&ThisMachine::default(), None).await.map(|()| local).map_err(|failure| failure.about(&file))
+            }
             Err(fault) => Err(fault.into()),
         };
         match (&checked, connection.output) {

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use cairn_model::ids::TaskId;
 use cairn_model::proto::v1::{GetJobReply, Task};
 use cairn_model::rules::task::{is_ended, name as name_of};
+use cairn_operate::job::POLL_INTERVAL;
 use cairn_sdk::client::{Client, ClientError};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use super::{LOOK, find};
-use crate::task::follow::show_from;
+use super::find;
 use crate::task::printer::{Printer, Selection};
+use crate::task::show::show_from;
 use crate::{Failure, output};
 
 /// Prints the output of all instances, each line prefixed with the instance's name.
@@ -67,7 +68,7 @@ async fn follow(client: &Client, name: &str, mut reply: GetJobReply, mut selecti
         tokio::select! {
             biased;
             Some(ended) = following.next(), if !following.is_empty() => ended.unwrap_or_else(|failure| tell!("{failure}")),
-            () = client.pause(LOOK * 5) => {}
+            () = client.pause(POLL_INTERVAL * 5) => {}
         }
         let job;
         (job, reply) = find(client, name).await?;

@@ -1,51 +1,39 @@
 //! `cairn job`.
 
 pub(crate) mod apply;
+pub(crate) mod change;
 pub(crate) mod deploys;
 pub(crate) mod events;
 mod export;
 pub(crate) mod file;
 pub(crate) mod logs;
-pub(crate) mod plan;
-mod rollout;
+mod plan;
 mod runs;
 pub(crate) mod service;
 mod verbs;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use cairn_jobs::change::{as_stored, with_remedy};
-use cairn_jobs::rollout::Goal;
-pub(crate) use cairn_jobs::status::newest;
-use cairn_model::error::Reject;
+use cairn_jobs::status::newest;
 use cairn_model::limits::INSTANCES_MAX;
 use cairn_model::proto::v1::control_job::Verb;
-use cairn_model::proto::v1::get_task::By;
-use cairn_model::proto::v1::{
-    GetJobReply, Job, JobRun, JobSpec, JobStep, JobSummary, PutJob, PutJobReply, RunPhase, TaskPhase,
-};
-use cairn_model::rules::job::check_put;
-use cairn_model::rules::namespace;
+use cairn_model::proto::v1::{GetJobReply, Job, JobRun, JobSpec, JobStep, JobSummary, RunPhase};
 use cairn_model::rules::schedule::Schedule;
 use cairn_model::rules::service::wanted;
-use cairn_model::rules::vm;
-use cairn_sdk::client::{Client, ClientError};
+use cairn_operate::deploy::Tracking;
+use cairn_operate::job::put::Put;
+use cairn_operate::job::run::cause_of;
+use cairn_operate::job::verbs::{Revert, scale, start};
+use cairn_operate::job::{all, find, moments};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-pub(crate) use self::deploys::Tracking;
 use self::file::{JobFile, Vars};
 use self::runs::{RUN_HEAD, phase_name, run_json, run_row};
+use crate::progress::Stderr;
 use crate::task::printer::Selection;
 use crate::units::{time_text, whole};
-use crate::upload::Sources;
-use crate::{Connection, Failure, Output, output, upload};
-
-/// Interval between polls of a run or of events.
-const LOOK: Duration = Duration::from_millis(200);
-/// The number of upcoming scheduled times to show.
-const MOMENTS: usize = 3;
+use crate::{Connection, Failure, Output, output};
 
 /// The commands for jobs.
 #[derive(Subcommand)]
@@ -209,18 +197,6 @@ pub enum JobCommand {
     },
 }
 
-/// The next scheduled times of a job; none while it is stopped or paused.
-fn moments(spec: &JobSpec, job: &Job) -> Vec<String> {
-    let Ok(schedule) = Schedule::read(&spec.schedule, &spec.timezone) else { return Vec::new() };
-    schedule.upcoming(job).take(MOMENTS).map(|moment| schedule.text(moment)).collect()
-}
-
-async fn find(client: &Client, name: &str) -> Result<(Job, GetJobReply), Failure> {
-    let reply = client.get_job(name).await?;
-    let missing = || Failure::Refused(format!("there is no job {name}; see: cairn job list"));
-    Ok((reply.job.clone().ok_or_else(missing)?, reply))
-}
-
 impl JobCommand {
     /// Runs the command and returns the exit status.
     pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
@@ -231,17 +207,27 @@ impl JobCommand {
                 }
                 let tracking = Tracking::Own(&note.note);
                 let (local, replaces) = file.read(connection).await?;
+                let put = Put { spec: local.draft.spec, replaces, tracking, ..Put::default() };
                 if !detach {
-                    return run_tracked(connection, local.draft.spec, replaces, &local.sources, tracking).await;
+                    return change::deploy(connection, put, local.blobs).await;
                 }
-                submit(connection, local.draft.spec, replaces, &local.sources, tracking).await?;
+                change::submit(connection, put, local.blobs).await?;
             }
             Self::Plan { file } => plan::plan(connection, file.read(connection).await?.0.draft.spec).await?,
             Self::Validate { files, vars } => return export::validate(connection, files, vars).await,
             Self::Export { job, version } => export::export(connection, job, *version).await?,
-            Self::Scale { job, count } => return verbs::scale(connection, job, *count).await,
-            Self::Revert { job, version, migrate } => return verbs::revert(connection, job, *version, *migrate).await,
-            Self::Start { job } => return start(connection, &connection.client()?, job).await,
+            Self::Scale { job, count } => {
+                let client = connection.client()?;
+                return change::conclude(connection, &client, &scale(&client, &Stderr, job, *count).await?).await;
+            }
+            Self::Revert { job, version, migrate } => {
+                let revert = Revert { job, version: *version, migrates: *migrate, tracking: Tracking::Own("") };
+                return Ok(change::print(connection.output, &revert.run(&connection.client()?, &Stderr).await?));
+            }
+            Self::Start { job } => {
+                let client = connection.client()?;
+                return change::conclude(connection, &client, &start(&client, &Stderr, job).await?).await;
+            }
             Self::Restart { job } => return verbs::control(connection, job, Verb::Restart).await,
             Self::Rebalance { job } => return verbs::control(connection, job, Verb::Rebalance).await,
             Self::Trigger { job } => return verbs::control(connection, job, Verb::Trigger).await,
@@ -290,201 +276,6 @@ impl JobCommand {
             Self::Delete { job } => verbs::stop(connection, job, true).await?,
         }
         Ok(0)
-    }
-}
-
-/// Qualifies the job's name with its namespace, and returns a client in that namespace.
-fn client_for(connection: &Connection, spec: &mut JobSpec) -> Result<Client, Failure> {
-    let client = connection.client()?;
-    spec.name = client.qualified(&spec.name);
-    Ok(client.in_namespace(namespace::of(&spec.name)))
-}
-
-/// Creates or updates a job, waits for its rollout or immediate run if it has one, and returns the exit status.
-pub(crate) async fn run(
-    connection: &Connection,
-    spec: JobSpec,
-    replaces: Option<u64>,
-    sources: &Sources,
-) -> Result<i32, Failure> {
-    run_tracked(connection, spec, replaces, sources, Tracking::None).await
-}
-
-async fn run_tracked(
-    connection: &Connection,
-    mut spec: JobSpec,
-    replaces: Option<u64>,
-    sources: &Sources,
-    tracking: Tracking<'_>,
-) -> Result<i32, Failure> {
-    let client = client_for(connection, &mut spec)?;
-    upload_checked(&client, &spec, sources).await?;
-    let report = deploy(&client, spec.clone(), replaces, tracking).await?;
-    let status = report.print(connection.output);
-    if report.is_success && vm::of(&spec).is_some() {
-        crate::vm::status::warn_if_exposed(&client, &spec.name).await?;
-    }
-    Ok(status)
-}
-
-async fn upload_checked(client: &Client, spec: &JobSpec, sources: &Sources) -> Result<(), Failure> {
-    check_put(&PutJob { spec: Some(spec.clone()), ..Default::default() })
-        .map_err(|reject| Failure::Refused(reject.to_string()))?;
-    if !sources.is_empty()
-        && let Some(placed) = plan::placement(client, spec).await?.filter(|placed| !placed.refusal.is_empty())
-    {
-        return Err(Failure::Refused(with_remedy(placed.refusal)));
-    }
-    upload::send(client, sources).await
-}
-
-/// Creates or updates a job, and does not wait.
-async fn submit(
-    connection: &Connection,
-    mut spec: JobSpec,
-    replaces: Option<u64>,
-    sources: &Sources,
-    tracking: Tracking<'_>,
-) -> Result<(), Failure> {
-    let client = client_for(connection, &mut spec)?;
-    upload_checked(&client, &spec, sources).await?;
-    let name = spec.name.clone();
-    let before = client.get_job(&name).await?;
-    plan::warn(&client, &spec, &before).await?;
-    let PutJobReply { version, changed, run } =
-        put(&client, as_stored(spec, &before), replaces, &before, tracking).await?;
-    let document = json!({ "name": name, "version": version, "changed": changed, "run": (run > 0).then_some(run) });
-    let words = format_args!("version {version} of job {name} is submitted; see: cairn job status {name}");
-    output::told(connection.output, &document, &[&name, &version.to_string(), &changed.to_string()], words);
-    Ok(())
-}
-
-/// The result of a rollout or a run, in each output format.
-pub(crate) struct Report {
-    pub(crate) document: Value,
-    row: Vec<String>,
-    pub(crate) words: String,
-    pub(crate) is_success: bool,
-}
-
-impl Report {
-    /// Returns the exit status.
-    pub(crate) fn print(&self, output: Output) -> i32 {
-        output::told(output, &self.document, &self.row, format_args!("{}", self.words));
-        i32::from(!self.is_success)
-    }
-}
-
-/// Puts a job whose name is qualified and whose files are uploaded, and waits for its rollout or immediate run.
-pub(crate) async fn deploy(
-    client: &Client,
-    spec: JobSpec,
-    replaces: Option<u64>,
-    tracking: Tracking<'_>,
-) -> Result<Report, Failure> {
-    let before = client.get_job(&spec.name).await?;
-    let spec = as_stored(spec, &before);
-    plan::warn(client, &spec, &before).await?;
-    let after = rollout::newest_event(client, &spec.name).await?;
-    let was_stopped = before.job.as_ref().is_some_and(|job| job.stopped);
-    let PutJobReply { version, changed, run } = put(client, spec.clone(), replaces, &before, tracking).await?;
-    if spec.service.is_some() {
-        return rollout::follow(client, &spec.name, (version, Goal::of_put(changed, was_stopped)), after).await;
-    }
-    if run == 0 {
-        let (job, _) = find(client, &spec.name).await?;
-        let next = moments(&spec, &job);
-        let has_tasks = spec.steps.iter().any(|step| step.task.is_some());
-        if has_tasks && client.list_workers().await.is_ok_and(|workers| workers.is_empty()) {
-            tell!("warning: the cluster has no worker, so the runs of {} will wait for one", spec.name);
-        }
-        let document = json!({ "name": spec.name, "version": version, "changed": changed, "next": next });
-        let row = vec![spec.name.clone(), version.to_string(), changed.to_string()];
-        let how = if changed || was_stopped { "is scheduled" } else { "is unchanged" };
-        let then = match job.paused {
-            true => format!("it is paused until: cairn job resume {}", spec.name),
-            false => format!("it runs at\n  {}", next.join("\n  ")),
-        };
-        let words = format!("version {version} of job {} {how}; {then}", spec.name);
-        return Ok(Report { document, row, words, is_success: true });
-    }
-    await_run(client, &spec.name, run).await
-}
-
-/// Puts a job in place of `before`, as a part of its deploy.
-async fn put(
-    client: &Client,
-    spec: JobSpec,
-    replaces: Option<u64>,
-    before: &GetJobReply,
-    tracking: Tracking<'_>,
-) -> Result<PutJobReply, Failure> {
-    let (name, is_service) = (spec.name.clone(), spec.service.is_some());
-    let within = if let Tracking::Within(id) = tracking { id } else { "" };
-    let done = match client.put_job_within(spec, replaces, within).await {
-        Err(ClientError::Rejected(Reject::Invalid { field, why })) => {
-            Err(ClientError::Rejected(Reject::Invalid { field, why: with_remedy(why) }))
-        }
-        done => done,
-    }?;
-    let was_stopped = before.job.as_ref().is_some_and(|job| job.stopped);
-    let goal = is_service.then_some(Goal::of_put(done.changed, was_stopped));
-    tracking.record(client, cairn_jobs::deploy::change(&name, before, done, goal)).await;
-    Ok(done)
-}
-
-/// Replaces all instances of a service, and waits for that.
-pub(crate) async fn restart(client: &Client, name: &str) -> Result<Report, Failure> {
-    let after = rollout::newest_event(client, name).await?;
-    let done = client.control_job(name, Verb::Restart).await?;
-    rollout::follow(client, name, (done.version, Goal::Restart), after).await
-}
-
-/// Starts the newest version of a job or a VM, and returns the exit status.
-pub(crate) async fn start(connection: &Connection, client: &Client, name: &str) -> Result<i32, Failure> {
-    crate::vm::orders::await_suspend(client, name).await?;
-    let (job, reply) = find(client, name).await?;
-    run(connection, newest(&reply), Some(job.version), &Vec::new()).await
-}
-
-pub(crate) async fn await_run(client: &Client, job: &str, number: u64) -> Result<Report, Failure> {
-    let (_, reply) = find(client, job).await?;
-    if reply.is_held
-        && let Some(run) = reply.runs.iter().find(|run| run.run == number)
-    {
-        let words = format!("run {number} of job {job} waits: {}", cairn_model::rules::restore::IS_HELD);
-        return Ok(Report { document: run_json(run), row: run_row(run), words, is_success: true });
-    }
-    let run = runs::wait(client, job, number).await?;
-    let row = run_row(&run);
-    let words =
-        format!("run {number} of job {job} {}{}; see: cairn job logs {job}", row[1], cause_of(client, &run).await);
-    Ok(Report { document: run_json(&run), row, words, is_success: run.phase() == RunPhase::Succeeded })
-}
-
-/// How the failed step of a failed run has ended, after a colon. Otherwise it is empty.
-async fn cause_of(client: &Client, run: &JobRun) -> String {
-    if let Some(step) =
-        run.steps.iter().find(|step| step.phase() == TaskPhase::Failed && run.phase() == RunPhase::Failed)
-        && let Ok(reply) = client.get_task(By::Id(step.task)).await
-        && let Some(exit) = reply.found.and_then(|mut task| task.attempts.pop()?.exit)
-    {
-        let subject = if step.name.is_empty() { "it" } else { &step.name };
-        return format!(": {subject} {}", output::printable(cairn_model::problems::exit_text(&exit).as_bytes()));
-    }
-    String::new()
-}
-
-/// All jobs, in the order of their names.
-pub(crate) async fn all(client: &Client) -> Result<Vec<JobSummary>, Failure> {
-    let mut jobs: Vec<JobSummary> = Vec::new();
-    loop {
-        let after = jobs.last().and_then(|summary| summary.job.as_ref()).map_or(String::new(), |job| job.name.clone());
-        let page = client.list_jobs(&after).await?;
-        jobs.extend(page.jobs);
-        if !page.more {
-            return Ok(jobs);
-        }
     }
 }
 
@@ -593,7 +384,7 @@ async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
     let spec = newest(&reply);
     if spec.service.is_some() {
         service::status(connection, &client, &job, &spec, reply.clone()).await?;
-        crate::route::describe(&reply, "");
+        cairn_operate::route::describe(&Stderr, &reply, "");
         return Ok(());
     }
     if connection.output == Output::Json {

@@ -1,19 +1,17 @@
-//! Displays and follows runs for `cairn job`.
+//! Displays runs and their output for `cairn job`.
 
 pub(super) use cairn_jobs::status::run_phase_name as phase_name;
 use cairn_jobs::status::step_text;
 use cairn_model::ids::TaskId;
-use cairn_model::problems;
-use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::get_task::By;
-use cairn_model::proto::v1::{JobRun, RunPhase, RunStep, TaskPhase};
+use cairn_model::proto::v1::{JobRun, RunStep, TaskPhase};
+use cairn_operate::job::run::why_not_started;
+use cairn_operate::job::{POLL_INTERVAL, find};
 use cairn_sdk::client::Client;
 use serde_json::{Value, json};
 
-use super::{LOOK, find};
 use crate::Failure;
-use crate::task::follow::show;
 use crate::task::printer::Selection;
+use crate::task::show::show;
 use crate::units::time_text;
 
 pub(super) fn run_json(run: &JobRun) -> Value {
@@ -49,52 +47,6 @@ pub(super) fn run_row(run: &JobRun) -> Vec<String> {
 
 pub(super) const RUN_HEAD: [&str; 6] = ["RUN", "PHASE", "DUE", "BEGAN", "TOOK", "STEPS"];
 
-/// Waits until a run has ended, and reports the progress of its steps.
-pub(super) async fn wait(client: &Client, job: &str, number: u64) -> Result<JobRun, Failure> {
-    let (mut told, mut progress, mut looks) = (Vec::new(), String::new(), 0_u32);
-    loop {
-        let (_, reply) = find(client, job).await?;
-        let run = reply.runs.into_iter().find(|run| run.run == number);
-        let run =
-            run.ok_or_else(|| Failure::Refused(format!("run {number} of job {job} is no longer in its history")))?;
-        let steps: Vec<&str> = run.steps.iter().map(step_text).collect();
-        told.resize(steps.len(), "waiting");
-        for ((step, now), before) in run.steps.iter().zip(&steps).zip(&told) {
-            if now != before {
-                let name = if step.name.is_empty() { job } else { &step.name };
-                tell!(
-                    "{name}: {now}{}",
-                    why_not_started(client, step).await?.map(|why| format!(": {why}")).unwrap_or_default()
-                );
-            }
-        }
-        looks += 1;
-        let waits =
-            |step: &&RunStep| step.task > 0 && [TaskPhase::Pending, TaskPhase::Assigned].contains(&step.phase());
-        // Report only long waits.
-        if let Some(step) = run.steps.iter().find(waits).filter(|_| looks.is_multiple_of(10)) {
-            let why = client.get_task(By::Id(step.task)).await?.waiting_for;
-            if !why.is_empty() && std::mem::replace(&mut progress, why) != progress {
-                tell!("{} waits: {progress}", if step.name.is_empty() { job } else { &step.name });
-            }
-        }
-        told = steps;
-        if run.phase() != RunPhase::Running {
-            return Ok(run);
-        }
-        client.pause(LOOK).await;
-    }
-}
-
-/// Why a failed step has no output.
-async fn why_not_started(client: &Client, step: &RunStep) -> Result<Option<String>, Failure> {
-    if step.task == 0 || step.phase() != TaskPhase::Failed {
-        return Ok(None);
-    }
-    let exit = client.get_task(By::Id(step.task)).await?.found.and_then(|mut task| task.attempts.pop()?.exit);
-    Ok(exit.filter(|exit| exit.reason() == Reason::NotStarted).as_ref().map(problems::exit_text))
-}
-
 /// Prints the output of a run: of one step, or of all.
 pub(super) async fn logs(
     client: &Client,
@@ -113,7 +65,7 @@ pub(super) async fn logs(
         let mut now = run.steps[at].clone();
         // A later step may not have begun.
         while selection.follow && now.phase() == TaskPhase::Unspecified && !now.skipped {
-            client.pause(LOOK).await;
+            client.pause(POLL_INTERVAL).await;
             let (_, reply) = find(client, job).await?;
             let Some(run) = reply.runs.into_iter().find(|other| other.run == run.run) else { return Ok(()) };
             now = run.steps[at].clone();

@@ -6,13 +6,12 @@ use std::time::Duration;
 use cairn_jobs::status::Health;
 use cairn_jobs::status::state;
 pub(crate) use cairn_jobs::status::{health, trouble};
-use cairn_model::limits::SERVICE_LASTS;
 use cairn_model::proto::v1::get_task::By;
 
 use cairn_model::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Port, Service, Task};
 use cairn_model::rules::publish::healthy_places;
 use cairn_model::rules::service::wanted;
-use cairn_model::rules::task::{current, disconnect, is_ended, progress};
+use cairn_model::rules::task::{current, is_ended, progress};
 use cairn_sdk::client::Client;
 use serde_json::{Value, json};
 
@@ -202,21 +201,4 @@ pub(super) fn history(output: Output, reply: &GetJobReply) {
     };
     let head = ["VERSION", "SUBMITTED", "COUNT", "COMMAND", "NOTE"];
     output::table(output, &head, &reply.versions.iter().map(row).collect::<Vec<_>>());
-}
-
-/// Warns about instances of a stopped job that may keep running because their worker is unreachable.
-pub(crate) async fn tell_silent(client: &Client, name: &str) -> Result<(), Failure> {
-    let silent = client.get_job(name).await?.instances.into_iter().filter(|task| health(task) == Health::Unreachable);
-    for (task, attempt) in silent.filter_map(|task| Some((task.clone(), current(&task)?.clone()))) {
-        let longest = match disconnect(&task) {
-            Duration::ZERO => format!("{} hours", SERVICE_LASTS.as_secs() / 3600),
-            span => format!("{span:?}"),
-        };
-        let (name, worker) = (task::name(&task), crate::admin::worker::title(client, attempt.worker).await);
-        tell!(
-            "{name} may keep running on the unreachable worker {worker} until it reconnects, for \
-             {longest} at most"
-        );
-    }
-    Ok(())
 }

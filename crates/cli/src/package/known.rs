@@ -7,7 +7,7 @@ use cairn_model::proto::v1::{File, GetJobReply, Image, ImageConfig, JobSpec, Job
 use cairn_model::rules::namespace;
 use cairn_sdk::client::Client;
 
-use crate::{Failure, job};
+use crate::Failure;
 
 fn images(spec: &JobSpec) -> impl Iterator<Item = &Image> {
     spec.steps.iter().filter_map(|step| step.options.as_ref()?.image())
@@ -43,7 +43,7 @@ pub(crate) async fn by_tag(client: &Client, job: &str, file: &ImageFile) -> Resu
     let is_meant = |image: &&Image| {
         image.name == file.name && file.platform.as_ref().is_none_or(|it| it.ends_with(&image.architecture))
     };
-    let jobs = job::all(&own_namespace(client)).await?;
+    let jobs = cairn_operate::job::all(&own_namespace(client)).await?;
     let found = jobs.iter().filter_map(|summary| {
         let (row, spec) = summary.job.as_ref().zip(summary.spec.as_ref())?;
         Some(((row.name == job, row.updated_ms), spec, images(spec).find(is_meant)?))
@@ -64,7 +64,9 @@ pub(super) async fn by_digest(
     architecture: &str,
 ) -> Result<Option<(Description, Vec<File>)>, Failure> {
     let short = |name: &str| name.rsplit('/').next().and_then(|it| it.split([':', '@']).next()).map(String::from);
-    for newest in job::all(&own_namespace(client)).await.unwrap_or_default().into_iter().flat_map(|it| it.spec) {
+    for newest in
+        cairn_operate::job::all(&own_namespace(client)).await.unwrap_or_default().into_iter().flat_map(|it| it.spec)
+    {
         let is_related = images(&newest).any(|it| it.digest == digest || short(&it.name) == short(name));
         let versions = if is_related { client.get_job(&newest.name).await?.versions } else { Vec::new() };
         for spec in versions.iter().rev().flat_map(|version| &version.spec) {

@@ -13,7 +13,7 @@ pub(crate) mod wasm;
 use cairn_drivers::source::Held;
 use cairn_drivers::storage::user_files::{WHOLE, digest};
 use cairn_jobs::file::package::PackageFile;
-use cairn_model::proto::v1::{File, ImageConfig, JobSpec, Package, TaskOptions, TaskSpec};
+use cairn_model::proto::v1::{File, ImageConfig, Package, TaskOptions, TaskSpec};
 use cairn_sdk::client::Client;
 
 pub(crate) use self::beside::Beside;
@@ -76,20 +76,6 @@ fn add(sources: &mut Sources, held: Held, name: String, bytes_max: u64) -> std::
 async fn stored(client: &Client, hash: &str, name: String) -> Result<Option<File>, Failure> {
     let reply = client.find_file(hash).await?;
     Ok(reply.bytes.filter(|_| reply.found).map(|bytes| File { hash: hash.into(), bytes, name }))
-}
-
-/// Refuses a version from a job's history whose files were evicted.
-pub(crate) async fn check_stored(client: &Client, spec: &JobSpec) -> Result<(), Failure> {
-    let packages = spec.steps.iter().filter_map(|step| step.options.as_ref()?.package.as_ref());
-    for file in packages.flat_map(Package::files) {
-        if !client.restore_file(file).await? {
-            let (job, name) = (&spec.name, &file.name);
-            return Err(Failure::Refused(format!(
-                "no majority of the servers has {name}; run job {job} from its file"
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Prints what a package has pinned.

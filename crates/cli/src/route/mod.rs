@@ -1,28 +1,21 @@
-//! `cairn route`, and what a deploy says about reaching its service.
+//! `cairn route`.
 
 pub(crate) mod proxy;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use cairn_jobs::status::newest;
 use cairn_model::proto::v1::change_routes::Change;
 use cairn_model::proto::v1::route_status::Tls;
-use cairn_model::proto::v1::{DomainGrant, GetJobReply, JobSpec, ListRoutesReply, RouteStatus};
+use cairn_model::proto::v1::{DomainGrant, ListRoutesReply, RouteStatus};
 use cairn_model::rules::namespace;
-use cairn_model::rules::route::{claims, is_within, port_claims};
+use cairn_model::rules::route::is_within;
+use cairn_operate::route::{POLL, POLLS_MAX};
 use cairn_sdk::client::Client;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::units::time_text;
 use crate::{Connection, Failure, Output, output};
-
-/// How long other workers take to learn of a healthy instance or a certificate, and to report a broken path.
-const PROPAGATION: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(500);
-/// A command waits at most this many polls for a probe or a first certificate.
-const POLLS_MAX: u32 = 60;
 
 /// The commands for routes.
 #[derive(Subcommand)]
@@ -164,47 +157,4 @@ async fn retry(client: &Client, host: &str, output: Output) -> Result<i32, Failu
     }
     list(&reply, output);
     Ok(reply.routes.iter().any(|route| route.expires_ms == 0 || !route.problem.is_empty()).into())
-}
-
-/// Names a route that two jobs have which are to be deployed together. The cluster would refuse only the second.
-pub(crate) fn conflict<'a>(specs: impl Iterator<Item = &'a JobSpec>) -> Option<String> {
-    let mut owners = BTreeMap::new();
-    specs.flat_map(claims).find_map(|claim| {
-        let other = owners.insert(claim.name(), claim.job.clone()).filter(|other| *other != claim.job)?;
-        Some(format!("the jobs {other} and {} both have the route {}", claim.job, claim.name()))
-    })
-}
-
-/// Prints where a service is served, and what keeps clients from it.
-pub(crate) fn describe(reply: &GetJobReply, prefix: &str) {
-    for route in &reply.routes {
-        let state =
-            if route.is_ordering && route.expires_ms == 0 { ", whose certificate is being ordered" } else { "" };
-        tell!("{prefix}route: {}{state}", route.url);
-    }
-    for warning in &reply.warnings {
-        tell!("warning: {prefix}{}", output::one_line(warning));
-    }
-}
-
-/// Waits a little until it is known whether clients reach a service that has just become healthy, and prints that.
-pub(crate) async fn confirm(client: &Client, name: &str, mut reply: GetJobReply, prefix: &str) {
-    let awaits_certificate = |reply: &GetJobReply| reply.routes.iter().any(|it| it.is_ordering && it.expires_ms == 0);
-    let was_awaiting = awaits_certificate(&reply);
-    let mut pause = PROPAGATION;
-    let mut is_open = reply.is_probing || !reply.routes.is_empty() || !port_claims(&newest(&reply)).is_empty();
-    for _ in 0..POLLS_MAX {
-        if !is_open {
-            break;
-        }
-        client.pause(std::mem::replace(&mut pause, POLL)).await;
-        // The deploy has succeeded, whether or not this advice can be given.
-        let Ok(newer) = client.get_job(name).await else { break };
-        reply = newer;
-        is_open = reply.is_probing || awaits_certificate(&reply);
-    }
-    if was_awaiting {
-        client.pause(PROPAGATION).await;
-    }
-    describe(&reply, prefix);
 }

@@ -15,7 +15,7 @@ use cairn_sdk::client::Client;
 use clap::{Args, Subcommand};
 use toml::{Table, Value};
 
-use crate::job::file::Local;
+use crate::workstation::{ThisMachine, parse_job};
 use crate::{Connection, Failure, job};
 
 const JOB: &str = include_str!("traefik.toml");
@@ -110,9 +110,9 @@ impl Options {
         let stored = client.get_job(PROXY_JOB).await?;
         let listeners = self.listeners(&client, &stored).await?;
         let file = self.file(&client, &stored, &listeners).await?;
-        let mut local = Local::parse(&file.to_string(), Path::new("traefik.toml"), &[])?;
+        let mut local = parse_job(&file.to_string(), Path::new("traefik.toml"), &[])?;
         local.draft.qualify("")?;
-        local.pin(Some(&client)).await?;
+        local.pin(&ThisMachine::default(), Some(&client)).await?;
         let spec = JobSpec { folder: newest(&stored).folder, ..local.draft.spec };
         if spec.acme.is_some() {
             warn_without_sealing_key(&client).await?;
@@ -138,7 +138,8 @@ impl Options {
                 .change_access(Change::CreateNamespace(Namespace { drivers, ..Namespace::new(PROXY_NAMESPACE) }))
                 .await?;
         }
-        let status = job::run(connection, spec, Some(stored.job.map_or(0, |job| job.version)), &local.sources).await?;
+        let status =
+            job::change::run(connection, spec, Some(stored.job.map_or(0, |job| job.version)), local.blobs).await?;
         if status == 0 {
             let Listeners { address, ports: [http, https] } = listeners;
             let address = if address.is_empty() { "each of its workers" } else { &address };

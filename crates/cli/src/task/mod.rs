@@ -1,10 +1,10 @@
 //! `cairn run` and `cairn task`.
 
 pub(crate) mod exec;
-pub(crate) mod follow;
 pub mod placement;
 pub(crate) mod printer;
 pub(crate) mod run;
+pub(crate) mod show;
 mod spec;
 pub(crate) mod why;
 
@@ -13,23 +13,22 @@ use std::time::Duration;
 
 pub(crate) use cairn_jobs::status::phase_name;
 use cairn_model::error_text::Cause;
-use cairn_model::features::LIMITS;
 use cairn_model::ids::TaskId;
 pub(crate) use cairn_model::problems::exit_text;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::get_task::By;
-use cairn_model::proto::v1::{Attempt, Resources, SubmitTaskReply, Task, TaskOptions, TaskPhase, TaskSpec};
-use cairn_model::rules::namespace;
+use cairn_model::proto::v1::{Attempt, Resources, SubmitTaskReply, Task, TaskPhase, TaskSpec};
 use cairn_model::rules::publish::is_fit;
 use cairn_model::rules::scheduling;
 use cairn_model::rules::task::{current, is_ended};
 use cairn_model::rules::task::{disconnect, is_disconnected};
+pub(crate) use cairn_operate::task::list;
 use cairn_sdk::client::Client;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use self::follow::{show, show_from};
 use self::printer::{Printer, Selection};
+use self::show::{show, show_from};
 pub(crate) use self::spec::{Spec, variable};
 use crate::admin::worker::{Titles, titles};
 use crate::units::{bytes_text, span, time_text, whole};
@@ -139,41 +138,11 @@ fn matches_name(pattern: &str, name: &str) -> bool {
     }
 }
 
-/// Warns of what the cluster cannot give a task, or does not know.
-pub(crate) async fn warn(client: &Client, job: Option<&str>, spec: Option<&TaskSpec>, options: Option<&TaskOptions>) {
-    if !cfg!(target_os = "linux") && spec.is_some() && client.list_workers().await.is_ok_and(|all| all.is_empty()) {
-        tell!("warning: this waits for a worker, and a worker needs Linux; `cairn dev` has none on this system");
-    }
-    warn_of_limits(client, spec, options).await;
-    if let Some(rules) = options.and_then(|options| options.scheduling.as_ref()) {
-        let name = client.qualified(job.or(spec.map(|spec| &*spec.name)).unwrap_or_default());
-        placement::warn(client, namespace::of(&name), job, rules).await;
-    }
-}
-
 /// Warns if an idempotency key has led to a task with another command than the `wanted` one.
 async fn warn_of_other_command(client: &Client, id: TaskId, wanted: Option<TaskSpec>) {
     let earlier = client.get_task(By::Id(id.0)).await.ok().and_then(|reply| reply.found?.spec);
     if earlier.zip(wanted).is_some_and(|(earlier, wanted)| earlier.command != wanted.command) {
         tell!("warning: this command does not run: task {id} has used the key of --once for another command");
-    }
-}
-
-/// Warns if a task has limits, and may be placed on a worker that cannot enforce them.
-async fn warn_of_limits(client: &Client, spec: Option<&TaskSpec>, options: Option<&TaskOptions>) {
-    let Some(spec) = spec.filter(|_| options.is_some_and(|options| options.limits.is_some())) else { return };
-    let Ok(mut workers) = client.list_workers().await else { return };
-    workers.retain(|worker| {
-        spec.features.iter().all(|name| worker.features.contains(name))
-            && !worker.features.iter().any(|it| it == LIMITS)
-    });
-    if let Some(first) = workers.first() {
-        let others = if workers.len() > 1 { format!(" and {} more", workers.len() - 1) } else { String::new() };
-        tell!(
-            "warning: worker {}{others} cannot enforce memory_max, cpu_max or pids_max, which need root and cgroup v2; to \
-             avoid such workers, require the feature {LIMITS}",
-            first.id
-        );
     }
 }
 
@@ -212,7 +181,14 @@ impl TaskCommand {
         match self {
             Self::Submit(spec) => {
                 let submission = spec.submission(&client).await?;
-                warn(&client, None, submission.spec.as_ref(), submission.options.as_ref()).await;
+                cairn_operate::task::warn(
+                    &client,
+                    &crate::progress::Stderr,
+                    None,
+                    submission.spec.as_ref(),
+                    submission.options.as_ref(),
+                )
+                .await;
                 let is_plain =
                     submission.options.is_none() && submission.input.is_empty() && submission.once.is_empty();
                 let wanted = submission.spec.clone();
@@ -361,17 +337,6 @@ pub(crate) fn status_of(task: &Task) -> i32 {
                 exit.code.or(exit.signal.map(|signal| 128 + signal)).unwrap_or(1)
             }
         },
-    }
-}
-
-pub(crate) async fn list(client: &Client) -> Result<Vec<Task>, Failure> {
-    let mut tasks: Vec<Task> = Vec::new();
-    loop {
-        let page = client.list_tasks(TaskId(tasks.last().map_or(0, |task| task.id))).await?;
-        tasks.extend(page.tasks);
-        if !page.more {
-            return Ok(tasks);
-        }
     }
 }
 

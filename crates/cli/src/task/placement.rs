@@ -1,15 +1,11 @@
-//! The options for placement, and warnings about its rules.
-
-use std::collections::BTreeSet;
+//! The options for placement.
 
 use cairn_jobs::file::placement::{affinity, if_set, label_match, opposite, pin, preference, priority, strategy};
 pub use cairn_jobs::file::placement::{counted, counted_in_file};
 pub(crate) use cairn_jobs::file::placement::{json, sized_group};
 use cairn_jobs::worker::WorkerName;
 use cairn_model::proto::v1::scheduling::Strategy;
-use cairn_model::proto::v1::{Affinity, Counted, LabelMatch, Preference, Scheduling, TaskOptions, Worker};
-use cairn_model::rules::{namespace, scheduling};
-use cairn_sdk::client::Client;
+use cairn_model::proto::v1::{Affinity, Counted, LabelMatch, Preference, Scheduling, TaskOptions};
 use clap::Args;
 
 const HEADING: &str = "Placement";
@@ -64,58 +60,5 @@ pub(crate) fn describe(options: Option<&TaskOptions>) {
     if let Some(rules) = options.and_then(|options| options.scheduling.as_ref()) {
         let keys: Vec<String> = json(rules).iter().map(|(key, value)| format!("{key} = {value}")).collect();
         say!("placement: {}", keys.join("  "));
-    }
-}
-
-/// The workers, labels and counted resources that rules name, and that no worker has.
-fn unknown_names(rules: &Scheduling, workers: &[Worker]) -> BTreeSet<String> {
-    let mut unknown = BTreeSet::new();
-    match workers.iter().find(|worker| worker.id == rules.worker) {
-        Some(named) => {
-            let broken = rules.constraints.iter().filter(|rule| !rule.matches(named));
-            unknown.extend(broken.map(|rule| format!("worker {} does not satisfy the constraint {rule}", named.id)));
-        }
-        None if rules.worker > 0 => _ = unknown.insert(format!("there is no worker {}", rules.worker)),
-        None => {}
-    }
-    let values_of = |label| workers.iter().filter_map(move |worker| scheduling::label(worker, label));
-    let conditions = rules.constraints.iter().chain(rules.preferences.iter().flat_map(|it| &it.condition));
-    let by = rules.affinities.iter().filter(|rule| !rule.by.is_empty()).map(|rule| (&*rule.by, &[][..]));
-    for (label, values) in conditions.map(|rule| (&*rule.label, &rule.values[..])).chain(by) {
-        let absent: Vec<&str> =
-            values.iter().map(String::as_str).filter(|it| values_of(label).all(|has| has != *it)).collect();
-        if values_of(label).next().is_none() {
-            unknown.insert(format!("a rule names the label {label}, which no worker has"));
-        } else if !absent.is_empty() {
-            unknown.insert(format!("a rule names {label}={}, which no worker has", absent.join(",")));
-        }
-    }
-    for Counted { name, count } in &rules.resources {
-        match workers.iter().map(|worker| scheduling::count_of(&worker.counted, name)).max().unwrap_or(0) {
-            0 => unknown.insert(format!("no worker has the resource {name}")),
-            most => most < *count && unknown.insert(format!("no worker has {name}={count}; the most is {most}")),
-        };
-    }
-    let has_cost = values_of(scheduling::COST).any(|cost| scheduling::parse_cost(cost).is_some());
-    if rules.strategy() == Strategy::Cheapest && !has_cost {
-        unknown.insert("no worker has a numeric label cost, so the strategy cheapest only packs".into());
-    }
-    unknown
-}
-
-/// Warns of workers, labels, resources and jobs that the cluster does not know, which are probably mistyped.
-pub(super) async fn warn(client: &Client, namespace: &str, own_job: Option<&str>, rules: &Scheduling) {
-    // A list of all workers is large, and is read only if the rules name something.
-    if !unknown_names(rules, &[]).is_empty()
-        && let Ok(workers) = client.list_workers().await
-    {
-        unknown_names(rules, &workers).iter().for_each(|text| tell!("warning: {text}; see: cairn worker list"));
-    }
-    let jobs: BTreeSet<String> = rules.affinities.iter().map(|rule| namespace::qualify(namespace, &rule.job)).collect();
-    for job in jobs.iter().filter(|job| Some(job.as_str()) != own_job) {
-        let name = if job.contains(':') { job.clone() } else { format!("{}:{job}", namespace::DEFAULT) };
-        if client.get_job(&name).await.is_ok_and(|reply| reply.job.is_none()) {
-            tell!("warning: an affinity names the job {job}, and there is no such job yet");
-        }
     }
 }

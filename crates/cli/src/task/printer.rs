@@ -10,9 +10,9 @@ use cairn_model::proto::v1::OutputRecord;
 use clap::Args;
 use jiff::Timestamp;
 
-use super::follow::Follower;
 use crate::output;
 use crate::units::whole;
+use cairn_operate::task::follow::Follower;
 
 /// The options of `logs`.
 #[derive(Args, Clone, Copy, Default)]

@@ -25,10 +25,11 @@ use cairn_model::proto::v1::{SubmitTaskReply, SubmitWith, Task, TaskPhase};
 use cairn_sdk::client::{Client, ClientError};
 use cairn_sys::terminal::stdout::{Before, TaskOutput, Unread, unread};
 
-use super::follow::{Follower, follow};
 use super::{Spec, status_of};
 use crate::parse::called_as;
+use crate::progress::Stderr;
 use crate::{Connection, Failure};
+use cairn_operate::task::follow::{Follower, follow};
 
 const MAY_HAVE_RUN: i32 = 125;
 const NOT_BEGUN: i32 = 126;
@@ -50,7 +51,7 @@ pub(crate) async fn run(connection: &Connection, spec: &Spec, needs: &str) -> Re
                 (Failure::Client(ClientError::Unknown(_)), _) | (_, Some(_)) => MAY_HAVE_RUN,
                 (_, None) => NOT_BEGUN,
             };
-            failure.report(needs);
+            crate::failure::report(&failure, needs);
             Ok(status)
         }
         result => result,
@@ -76,7 +77,7 @@ async fn run_task(connection: &Connection, spec: &Spec, submitted: &mut Option<T
         tell!("standard input is not read; --stdin passes it to the task");
     }
     let submission = spec.submission(&client).await?;
-    super::warn(&client, None, submission.spec.as_ref(), submission.options.as_ref()).await;
+    cairn_operate::task::warn(&client, &Stderr, None, submission.spec.as_ref(), submission.options.as_ref()).await;
     let mut output = Output::open(submission.spec.as_ref().is_some_and(|spec| spec.retries > 0))?;
     let wanted = submission.spec.clone();
     let SubmitTaskReply { id, created, .. } = submit(&client, submission).await?;
@@ -89,7 +90,7 @@ async fn run_task(connection: &Connection, spec: &Spec, submitted: &mut Option<T
     // Only an interrupt stops the task; closing the terminal leaves it running.
     let signal = || async { cairn_sys::interrupted().await.context(|| "wait for signals".into()) };
     let ended = {
-        let mut following = std::pin::pin!(follow(&client, id, &mut output));
+        let mut following = std::pin::pin!(follow(&client, &Stderr, id, &mut output));
         let ended = tokio::select! {
             biased;
             result = signal() => result.map(|()| None)?,

@@ -170,7 +170,7 @@ impl Spec {
         let submission = SubmitWith { spec: Some(spec), options, input: input.into(), once };
         if !sources.is_empty() {
             task::check_with(&submission).map_err(Failure::usage)?;
-            upload::send(client, &sources).await?;
+            cairn_operate::workstation::upload(client, &crate::progress::Stderr, &upload::blobs(sources)).await?;
         }
         Ok(submission)
     }

@@ -140,7 +140,7 @@ impl Create {
         let step = JobStep { task: Some(task), options: Some(options), ..JobStep::default() };
         let service = Some(Service { count: 1, ..Service::default() });
         let spec = JobSpec { name: self.name.clone(), steps: vec![step], service, ..JobSpec::default() };
-        job::run(connection, spec, Some(0), &sources).await
+        job::change::run(connection, spec, Some(0), crate::upload::blobs(sources)).await
     }
 }
 
@@ -202,6 +202,6 @@ impl Import {
                 || Failure::Refused(format!("--port {outer}:{inner}: the exported VM forwards no port {inner}"));
             port.ok_or_else(unknown)?.number = *outer;
         }
-        job::run(connection, spec, Some(0), &sources).await
+        job::change::run(connection, spec, Some(0), crate::upload::blobs(sources)).await
     }
 }

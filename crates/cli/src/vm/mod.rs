@@ -16,18 +16,20 @@ use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{Snapshot, Task, TypeRequest, VolumeOrder, Worker, WorkerStatus};
 use cairn_model::rules::task::{current, is_ended};
 use cairn_model::rules::vm;
+use cairn_operate::job::verbs;
+use cairn_operate::volume::orders::{execute, order};
 use cairn_sdk::client::{Client, ClientError};
 use cairn_sys::terminal::console::Keys;
 use clap::Subcommand;
 use serde_json::json;
 
 use self::create::{Create, Import};
-use self::orders::order;
 use self::status::{SUSPENDED, find, list, status};
 use crate::admin::worker;
 use crate::job::service;
-use crate::task::follow::show;
+use crate::progress::Stderr;
 use crate::task::printer::Selection;
+use crate::task::show::show;
 use crate::units::{bytes_text, time_text, whole};
 use crate::{Connection, Failure, Output, job, output};
 
@@ -168,7 +170,7 @@ impl VmCommand {
             Self::Create(create) => return create.run(connection).await,
             Self::List => {
                 let mut all = Vec::new();
-                for summary in job::all(&client).await? {
+                for summary in cairn_operate::job::all(&client).await? {
                     if summary.spec.as_ref().and_then(vm::of).is_some() {
                         all.push(find(&client, &summary.spec.unwrap_or_default().name).await?);
                     }
@@ -187,7 +189,7 @@ impl VmCommand {
             Self::Console { vm } => console(&client, vm).await?,
             Self::Stop { vm, force } => {
                 match (find(&client, vm).await?.state(), force) {
-                    (_, true) => orders::execute(&client, vm, order(Verb::PowerOff)).await?,
+                    (_, true) => execute(&client, &Stderr, vm, order(Verb::PowerOff)).await?,
                     (SUSPENDED, false) => {
                         let text = format!("{vm} is suspended; start it first, or drop its memory with --force");
                         return Err(Failure::Refused(text));
@@ -238,7 +240,7 @@ impl VmCommand {
             }
             Self::Start { vm } => {
                 find(&client, vm).await?;
-                return job::start(connection, &client, vm).await;
+                return job::change::conclude(connection, &client, &verbs::start(&client, &Stderr, vm).await?).await;
             }
             Self::Move { vm, to, suspend, cancel } => {
                 find(&client, vm).await?;
@@ -283,7 +285,7 @@ impl VmCommand {
 async fn suspend(client: &Client, vm: &str) -> Result<(), Failure> {
     let seen = find(client, vm).await?;
     if seen.takes_orders() {
-        orders::execute(client, vm, order(Verb::Suspend)).await?;
+        execute(client, &Stderr, vm, order(Verb::Suspend)).await?;
         // The memory is saved, and QEMU is about to exit. Another client may start the VM again meanwhile.
         let attempt = |seen: &status::Seen| seen.reply.volume.as_ref().map_or(0, |volume| volume.attempt);
         loop {
@@ -305,7 +307,7 @@ async fn suspend(client: &Client, vm: &str) -> Result<(), Failure> {
 
 /// Waits until a VM is off. Returns false if its worker is unreachable; the worker powers it off when it reconnects.
 async fn wait_until_off(client: &Client, vm: &str) -> Result<bool, Failure> {
-    service::tell_silent(client, vm).await?;
+    verbs::report_unreachable(client, &Stderr, vm).await?;
     loop {
         let reply = client.get_job(vm).await?;
         let is_on = |task: &Task| !is_ended(task) && service::health(task) != Health::Unreachable;

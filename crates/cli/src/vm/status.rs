@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_jobs::status::Health;
+use cairn_jobs::status::{Health, newest};
 use cairn_model::problems;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::get_task::By;
@@ -15,9 +15,8 @@ use cairn_model::rules::vm;
 use cairn_sdk::client::Client;
 use serde_json::{Value, json};
 
-use super::orders;
 use crate::admin::worker::{Titles, titles};
-use crate::job::{newest, service};
+use crate::job::service;
 use crate::units::{bytes_text, time_text};
 use crate::{Connection, Failure, Output, output};
 
@@ -185,7 +184,12 @@ pub(super) async fn status(connection: &Connection, client: &Client, seen: &Seen
     if let Some(status) = seen.hypervisor().filter(|status| status.state() == State::Paused) {
         why.clone_from(&status.cause);
     }
-    why = seen.reply.volume.as_ref().and_then(|volume| orders::pending(volume, &title)).unwrap_or(why);
+    why = seen
+        .reply
+        .volume
+        .as_ref()
+        .and_then(|volume| cairn_operate::volume::orders::pending(volume, &title))
+        .unwrap_or(why);
     let exits = seen.reply.instances.iter().flat_map(|task| &task.attempts).filter(|attempt| attempt.exit.is_some());
     let last_failure = exits.max_by_key(|attempt| attempt.token).and_then(|attempt| {
         let exit = attempt.exit.as_ref().filter(|exit| !exit.message.is_empty() && !why.contains(&exit.message))?;

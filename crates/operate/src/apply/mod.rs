@@ -1,82 +1,92 @@
-//! `cairn apply`: checks every job file of a folder against the cluster, and only then changes anything.
+//! Applies a folder of job files: checks every job against the cluster, and only then changes anything.
 
-pub(super) mod order;
+pub mod order;
 mod others;
-pub(super) mod plan;
-mod record;
+mod plan;
 mod restarts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use cairn_jobs::change::keep_count;
-use cairn_jobs::rollout::is_held;
-use cairn_jobs::status::Health;
-use cairn_jobs::status::{health, newest};
+use cairn_jobs::progress::Progress;
+use cairn_jobs::rollout::{Goal, is_held};
+use cairn_jobs::status::{Health, health, newest};
+use cairn_jobs::{note, warning};
 use cairn_model::error::Reject;
 use cairn_model::proto::v1::{DeployState, StopJob};
-use cairn_model::rules::namespace;
+use cairn_model::rules::{format, namespace};
 use cairn_sdk::client::{Client, ClientError};
-use clap::Args;
-use futures_util::future::OptionFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use serde_json::json;
 
-use self::plan::{Action, Item, Plan};
-use self::record::Record;
-use super::Report;
-use super::deploys::{Note, SUPERSEDED, Tracking};
-use super::file::{Pull, Vars};
-use crate::{Connection, Failure, Output, output, upload};
+use self::plan::Item;
+pub use self::plan::{Action, Plan, refuse_any};
+use crate::deploy::{Deployed, Record, Tracking, unless};
+use crate::job::put::Put;
+use crate::job::{self, Outcome, rollout};
+use crate::workstation::{self, LocalJob};
+use crate::{Failure, Workstation};
 
-/// The exit status of `--check` if something would change.
-const CHANGES: i32 = 5;
-/// The exit status if the cluster stopped answering after the check.
-const UNKNOWN: i32 = 4;
+/// Each job's file, by the job's name.
+pub type Files = BTreeMap<String, (PathBuf, LocalJob)>;
 
-/// Options of `cairn apply`.
-#[derive(Args)]
-#[group(skip)]
-pub struct Apply {
-    /// Folder whose *.toml files are jobs; its subfolders are not read
-    dir: PathBuf,
-    /// Only show what would change
-    #[arg(long)]
-    check: bool,
-    /// Delete the jobs that this folder has applied and no longer has; volumes stay, and a VM is only stopped
-    #[arg(long)]
-    prune: bool,
-    /// Name by which the cluster knows the folder, within the selected namespace [default: the folder's own]
-    #[arg(long = "name", value_name = "NAME", value_parser = plan::folder_name)]
-    folder: Option<String>,
-    /// Take over jobs that another folder has applied, or none
-    #[arg(long)]
-    adopt: bool,
+/// How a folder is applied.
+pub struct Request<'a> {
+    /// The name by which the cluster knows the folder, within the client's namespace.
+    pub name: String,
+    /// The user has given that name. Otherwise it is the directory's, which other folders may have too.
+    pub is_named: bool,
+    /// Deletes the jobs that the folder has applied and no longer has.
+    pub prunes: bool,
+    /// Takes over the jobs that another folder has applied, or none.
+    pub adopts: bool,
+    /// The folder's files that look like jobs and are not read, by the names of those jobs.
+    pub unread: BTreeMap<String, PathBuf>,
+    /// The text that is stored with the deploy.
+    pub note: String,
+    /// The machine that has the files.
+    pub workstation: &'a dyn Workstation,
+}
 
-    /// Stop waiting for the jobs after this long, and exit with 4; what has begun goes on [default: no limit]
-    #[arg(long, value_parser = crate::units::span, value_name = "TIME")]
-    timeout: Option<std::time::Duration>,
-    #[command(flatten)]
-    vars: Vars,
-    #[command(flatten)]
-    pull: Pull,
-    #[command(flatten)]
-    note: Note,
+/// What an apply has planned, and what has become of each job.
+pub struct Applied {
+    /// The actions.
+    pub plan: Plan,
+    /// One for each of the plan's rows.
+    pub results: Results,
+}
+
+impl Applied {
+    /// The result of the whole deploy.
+    pub fn state(&self) -> DeployState {
+        let mut failures = self.results.values().filter_map(|it| it.as_ref().err()).peekable();
+        if failures.peek().is_none() {
+            DeployState::Succeeded
+        } else if failures.any(Failure::is_outage) {
+            DeployState::Abandoned
+        } else {
+            DeployState::Failed
+        }
+    }
 }
 
 /// The state of a job that is as its file says.
-#[derive(Clone, Copy, PartialEq)]
-enum Readiness {
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Readiness {
+    /// It is healthy, or its run has succeeded.
     Ready,
+    /// A user has paused it.
     Paused,
+    /// Its update waits for promotion.
     Canary,
     /// It is unchanged, and needs one that is not ready.
     Behind,
 }
 
 impl Readiness {
-    fn name(self) -> &'static str {
+    /// The released words.
+    pub fn name(self) -> &'static str {
         match self {
             Self::Ready => "ok",
             Self::Paused => "paused",
@@ -90,114 +100,104 @@ fn is_ready(result: &Result<Readiness, Failure>) -> bool {
     matches!(result, Ok(Readiness::Ready | Readiness::Paused))
 }
 
-type Results = BTreeMap<String, Result<Readiness, Failure>>;
+/// What has become of each job, by its name.
+pub type Results = BTreeMap<String, Result<Readiness, Failure>>;
 
-impl Apply {
-    /// Returns the exit status.
-    pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
-        let files = plan::read(self, connection)?;
-        let client = connection.client()?;
-        let folder = plan::folder(self, &client).await?;
-        if self.check {
-            let plan = Plan::new(self, &client, folder, files).await?;
-            for name in plan.items.iter().map(Item::name).filter(|name| plan.was_blocked(name)) {
-                tell!(
-                    "warning: an instance of {name} cannot be replaced, so apply may fail; see: cairn job status {name}"
-                );
-            }
-            print(connection.output, &plan, None, "");
-            return Ok(if plan.rows().all(|(_, action, _)| action == Action::Keep) { 0 } else { CHANGES });
+impl Request<'_> {
+    /// Returns what [`Self::run`] would do, and changes nothing.
+    pub async fn check(&self, client: &Client, progress: &dyn Progress, files: Files) -> Result<Plan, Failure> {
+        let folder = self.folder(client, progress).await?;
+        let plan = Plan::new(self, client, progress, folder, files).await?;
+        // A deploy reports these itself.
+        for item in plan.judged() {
+            let (client, spec) = (client.in_namespace(namespace::of(item.name())), &item.local.draft.spec);
+            job::check::warn(&client, progress, spec, &client.get_job(&spec.name).await?).await?;
         }
+        for name in plan.items.iter().map(Item::name).filter(|name| plan.was_blocked(name)) {
+            warning!(
+                progress,
+                "an instance of {name} cannot be replaced, so apply may fail; see: cairn job status {name}"
+            );
+        }
+        Ok(plan)
+    }
+
+    /// Applies the files. If `interruption` ends first, with its reason, what has begun goes on in the cluster. It fails
+    /// only if no deploy has begun.
+    pub async fn run(
+        &self,
+        client: &Client,
+        progress: &dyn Progress,
+        files: Files,
+        interruption: impl Future<Output = String>,
+    ) -> Result<Deployed<Applied>, Failure> {
+        let folder = self.folder(client, progress).await?;
         let mut namespaces = BTreeSet::from_iter(files.keys().map(|name| namespace::of(name)));
         if namespaces.is_empty() {
             namespaces.insert(namespace::of(&folder));
         }
-        let record = Record::begin(&client, &folder, namespaces, &self.note.note).await?;
-
-        let outcome = self.deploy_folder(&client, &record, folder, files).await;
-        if let Ok((plan, results)) = &outcome {
-            print(connection.output, plan, Some(results), record.id());
-        }
-        let status = match &outcome {
-            Ok((_, results)) => results.values().filter_map(|it| it.as_ref().err()).map(status_of).max().unwrap_or(0),
-            Err(failure) => status_of(failure),
-        };
-        let result = |namespace: &str| match &outcome {
-            Ok((plan, results)) => summary(plan, results, namespace),
-            Err(failure) => failure.to_string(),
-        };
-        let state = match status {
-            0 => DeployState::Succeeded,
-            UNKNOWN => DeployState::Abandoned,
-            _ => DeployState::Failed,
-        };
-        if record.end(state, result).await { Ok(SUPERSEDED) } else { outcome.map(|_| status) }
-    }
-
-    async fn deploy_folder(
-        &self,
-        client: &Client,
-        record: &Record,
-        folder: String,
-        files: plan::Files,
-    ) -> Result<(Plan, Results), Failure> {
+        let record = Record::begin(client, progress, &folder, namespaces, &self.note).await?;
         let interruption = async {
             tokio::select! {
                 biased;
-                why = self.interruption(client) => why.to_owned(),
+                why = interruption => why,
                 why = record.until_ended() => why,
             }
         };
-        let interruption = interruption.shared();
-        let plan = Plan::new(self, client, folder, files).await?;
-        if let Some(ended) = record.proceed().await? {
-            return Err(Failure::Refused(format!(
-                "deploy {} is {}; nothing is changed",
-                ended.id,
-                ended.state().name()
-            )));
-        }
-        // An older deploy may have changed jobs since they were compared. From here on it cannot.
-        let plan = plan.refreshed(self, client).await?;
-        for item in plan.items.iter().filter(|item| item.action != Action::Keep) {
-            unless(interruption.clone(), upload::send(client, &item.local.sources)).await?;
-        }
-        let mut results = deploy_all(client, record, &plan.items, interruption.clone()).await;
-        if let Err(failure) = unless(interruption.clone(), restarts::await_all(client, &plan, &mut results)).await
-            && results.values().all(Result::is_ok)
-        {
-            return Err(failure);
-        }
-        // A job that has left the folder may be what another one is to replace.
-        let unready = results.iter().find(|(_, result)| !is_ready(result)).map(|it| it.0.clone());
-        let everywhere = client.in_namespace("");
-        let _ = unless(interruption.clone(), others::warn_of_changes(&everywhere, &plan.items, &results)).await;
-        for (name, action) in &plan.pruned {
-            let result = match &unready {
-                None => unless(interruption.clone(), prune(&everywhere, record, &plan, name, *action)).await,
-                Some(other) => Err(Failure::Refused(format!("skipped, because {other} is not ready"))),
-            };
-            results.insert(name.clone(), result);
-        }
-        Ok((plan, results))
+        let applied = async {
+            let plan = Plan::new(self, client, progress, folder, files).await?;
+            record.take_over().await?;
+            // An older deploy may have changed jobs since they were compared. From here on it cannot.
+            let plan = plan.refreshed(self, client, progress).await?;
+            let results = execute(client, progress, &record, &plan, interruption.shared()).await?;
+            Ok(Applied { plan, results })
+        };
+        let applied = applied.await;
+        Ok(record.finish(applied, Applied::state, |it, within| summary(&it.plan, &it.results, within)).await)
     }
 
-    /// Waits for the time limit or a signal, and says which has come.
-    async fn interruption(&self, client: &Client) -> &'static str {
-        tokio::select! {
-            biased;
-            Ok(()) = cairn_sys::stop_signal() => "apply was interrupted",
-            Some(()) = OptionFuture::from(self.timeout.map(|span| client.pause(span))) => "--timeout has passed",
-            else => std::future::pending().await,
+    /// The folder's name with its namespace; empty before format 8.
+    async fn folder(&self, client: &Client, progress: &dyn Progress) -> Result<String, Failure> {
+        match client.check_format(format::FOLDERS).await {
+            Err(ClientError::Invalid(why)) if !self.prunes && client.is_before(format::FOLDERS).await? => {
+                warning!(progress, "a later --prune will not know these jobs: {why}");
+                return Ok(String::new());
+            }
+            checked => checked?,
         }
+        Ok(client.qualified(&self.name))
     }
 }
 
-fn status_of(failure: &Failure) -> i32 {
-    match failure {
-        Failure::Client(ClientError::Unavailable(_) | ClientError::Unknown(_)) => UNKNOWN,
-        _ => 1,
+/// Uploads, deploys and prunes, in this order.
+async fn execute(
+    client: &Client,
+    progress: &dyn Progress,
+    record: &Record<'_>,
+    plan: &Plan,
+    interruption: impl Future<Output = String> + Clone,
+) -> Result<Results, Failure> {
+    for item in plan.items.iter().filter(|item| item.action != Action::Keep) {
+        unless(interruption.clone(), workstation::upload(client, progress, &item.local.blobs)).await?;
     }
+    let mut results = deploy_all(client, progress, record, &plan.items, interruption.clone()).await;
+    if let Err(failure) = unless(interruption.clone(), restarts::await_all(client, progress, plan, &mut results)).await
+        && results.values().all(Result::is_ok)
+    {
+        return Err(failure);
+    }
+    // A job that has left the folder may be what another one is to replace.
+    let unready = results.iter().find(|(_, result)| !is_ready(result)).map(|it| it.0.clone());
+    let everywhere = client.in_namespace("");
+    let _ = unless(interruption.clone(), others::warn_of_changes(&everywhere, progress, &plan.items, &results)).await;
+    for (name, action) in &plan.pruned {
+        let result = match &unready {
+            None => unless(interruption.clone(), prune(&everywhere, record, plan, name, *action)).await,
+            Some(other) => Err(Failure::Refused(format!("skipped, because {other} is not ready"))),
+        };
+        results.insert(name.clone(), result);
+    }
+    Ok(results)
 }
 
 /// The result of a namespace's deploy: its failures, or else its changes.
@@ -220,20 +220,9 @@ fn summary(plan: &Plan, results: &Results, within: &str) -> String {
     }
 }
 
-async fn unless<T>(
-    interruption: impl Future<Output = String>,
-    work: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, Failure> {
-    tokio::select! {
-        biased;
-        why = interruption => Err(ClientError::Unknown(why).into()),
-        done = work => done,
-    }
-}
-
 async fn prune(
     client: &Client,
-    record: &Record,
+    record: &Record<'_>,
     plan: &Plan,
     name: &str,
     action: Action,
@@ -255,7 +244,8 @@ async fn prune(
 /// Deploys each job as soon as those before it are ready.
 async fn deploy_all(
     client: &Client,
-    record: &Record,
+    progress: &dyn Progress,
+    record: &Record<'_>,
     items: &[Item],
     interruption: impl Future<Output = String>,
 ) -> Results {
@@ -267,7 +257,7 @@ async fn deploy_all(
         for item in waiting.extract_if(.., |item| item.after.iter().all(|name| results.contains_key(name))) {
             let unready = item.after.iter().find(|name| !is_ready(&results[*name]));
             running.push(async move {
-                let result = deploy(client, record, item, unready).await;
+                let result = deploy(client, progress, record, item, unready).await;
                 let stored = item.at_start.job.as_ref().map_or(&[][..], |job| &job.needs);
                 if result.is_ok() && stored != item.outside_needs {
                     record.store_needs(item.name(), &item.outside_needs).await;
@@ -296,7 +286,7 @@ async fn deploy_all(
 
 /// Checks a job that is as its file says.
 async fn confirm(client: &Client, name: &str) -> Result<Readiness, Failure> {
-    let (job, reply) = super::find(client, name).await?;
+    let (job, reply) = job::find(client, name).await?;
     let has_instances = newest(&reply).service.is_some_and(|it| it.count > 0);
     if reply.is_held {
         return Ok(Readiness::Ready);
@@ -315,27 +305,40 @@ async fn confirm(client: &Client, name: &str) -> Result<Readiness, Failure> {
     })
 }
 
-async fn deploy(client: &Client, record: &Record, item: &Item, unready: Option<&String>) -> Result<Readiness, Failure> {
+async fn deploy(
+    client: &Client,
+    progress: &dyn Progress,
+    record: &Record<'_>,
+    item: &Item,
+    unready: Option<&String>,
+) -> Result<Readiness, Failure> {
     let client = &client.in_namespace(namespace::of(item.name()));
     let report = match (item.action, unready) {
         (Action::Keep, Some(_)) => return confirm(client, item.name()).await.and(Ok(Readiness::Behind)),
         (_, Some(name)) => return Err(Failure::Refused(format!("skipped, because it needs {name}"))),
         (Action::Keep, _) => return confirm(client, item.name()).await,
-        (Action::Wait, _) => match super::find(client, item.name()).await?.0 {
-            job if item.local.draft.spec.service.is_none() => super::await_run(client, item.name(), job.runs).await?,
+        (Action::Wait, _) => match job::find(client, item.name()).await?.0 {
+            job if item.local.draft.spec.service.is_none() => {
+                job::run::await_run(client, progress, item.name(), job.runs).await?
+            }
             _ => {
-                let after = super::rollout::newest_event(client, item.name()).await?;
-                super::rollout::follow(client, item.name(), (item.version, super::Goal::Update), after).await?
+                let after = rollout::newest_event(client, item.name()).await?;
+                rollout::follow(client, progress, item.name(), (item.version, Goal::Update), after).await?
             }
         },
-        _ => change(client, record, item).await?,
+        _ => change(client, progress, record, item).await?,
     };
-    tell!("{}", report.words);
-    if report.is_success { confirm(client, item.name()).await } else { Err(Failure::Refused(report.words)) }
+    note!(progress, "{report}");
+    if report.is_success() { confirm(client, item.name()).await } else { Err(Failure::Refused(report.to_string())) }
 }
 
 /// Gives a job its file's specification, and waits for the result.
-async fn change(client: &Client, record: &Record, item: &Item) -> Result<Report, Failure> {
+async fn change(
+    client: &Client,
+    progress: &dyn Progress,
+    record: &Record<'_>,
+    item: &Item,
+) -> Result<Outcome, Failure> {
     let name = item.name();
     let mut has_waited = false;
     loop {
@@ -344,7 +347,9 @@ async fn change(client: &Client, record: &Record, item: &Item) -> Result<Report,
         others::check_not_overtaken(record, item, &before).await?;
         let earlier_run = others::blocking_run(&spec, &before);
         let replaces = if item.local.draft.keeps_count { keep_count(&mut spec, &before) } else { item.version };
-        let conflict = match super::deploy(client, spec, Some(replaces), Tracking::Within(record.id_for(name))).await {
+        let put =
+            Put { spec, replaces: Some(replaces), tracking: Tracking::Within(record.id_for(name)), ..Put::default() };
+        let conflict = match put.deploy(client, progress).await {
             Err(conflict @ Failure::Client(ClientError::Rejected(Reject::Conflict(_)))) => conflict,
             report => return report,
         };
@@ -358,36 +363,12 @@ async fn change(client: &Client, record: &Record, item: &Item) -> Result<Report,
         }
         let Some(run) = earlier_run else { return Err(conflict) };
         if !has_waited {
-            tell!("{name} waits for its run {run} to end; to end that: cairn job stop {name}, and apply again");
+            note!(
+                progress,
+                "{name} waits for its run {run} to end; to end that: cairn job stop {name}, and apply again"
+            );
             has_waited = true;
         }
         others::await_end(client, name, run).await?;
     }
-}
-
-fn print(output: Output, plan: &Plan, results: Option<&Results>, deploy: &str) {
-    let error = |name: &str| {
-        results.and_then(|results| results[name].as_ref().err()).map(|failure| match failure {
-            Failure::Client(ClientError::Unavailable(why)) => format!("the outcome is unknown: {why}"),
-            failure => failure.to_string(),
-        })
-    };
-    let state = |name: &str| Some(results?[name].as_ref().ok()?.name());
-    if output == Output::Json {
-        let jobs = plan.rows().map(|(name, action, keys)| {
-            let (state, error) = (state(name), error(name));
-            json!({ "name": name, "action": action.name(), "changes": keys, "state": state, "error": error })
-        });
-        let deploy = Some(deploy).filter(|id| !id.is_empty());
-        return output::json(&json!({ "folder": plan.folder, "deploy": deploy, "jobs": jobs.collect::<Vec<_>>() }));
-    }
-    let row = |(name, action, keys): (&str, Action, &[String])| {
-        let detail = error(name).or(state(name).map(String::from)).unwrap_or(keys.join(" "));
-        vec![name.to_owned(), action.name().into(), detail]
-    };
-    output::table(
-        output,
-        &["JOB", "ACTION", if results.is_some() { "RESULT" } else { "CHANGES" }],
-        &plan.rows().map(row).collect::<Vec<_>>(),
-    );
 }

@@ -7,7 +7,7 @@ use cairn_model::rules::job::USES;
 use cairn_model::rules::namespace;
 
 /// For each job, those that come before it.
-pub(in crate::job) type Order = BTreeMap<String, BTreeSet<String>>;
+pub type Order = BTreeMap<String, BTreeSet<String>>;
 
 /// The stored name of a job that a file names.
 pub(super) fn named(draft: &Draft, name: &str) -> String {
@@ -15,7 +15,7 @@ pub(super) fn named(draft: &Draft, name: &str) -> String {
 }
 
 /// `needs` always holds, so a cycle of them is an error. What follows from other keys gives way where it would close one.
-pub(in crate::job) fn of(drafts: &[&Draft]) -> Result<Order, String> {
+pub fn of(drafts: &[&Draft]) -> Result<Order, String> {
     let mut order: Order = drafts.iter().map(|it| (it.spec.name.clone(), BTreeSet::new())).collect();
     for draft in drafts {
         if let Some(need) = draft.needs.iter().find(|need| !add(&mut order, draft, need)) {

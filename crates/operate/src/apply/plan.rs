@@ -1,38 +1,46 @@
-//! What `cairn apply` would do, or all that prevents it.
+//! What an apply would do, or all that prevents it.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use cairn_jobs::change::{is_current, is_same, keep_count};
-use cairn_model::error::{Context as _, Reject};
+use cairn_jobs::progress::{Level, Progress};
+use cairn_jobs::status::newest;
+use cairn_jobs::warning;
+use cairn_model::error::Reject;
 use cairn_model::proto::v1::{GetJobReply, JobSpec, JobSummary, RunPhase};
 use cairn_model::rules::job::uses;
 use cairn_model::rules::{format, namespace, vm};
 use cairn_sdk::client::{Client, ClientError};
 
-use super::{Apply, order};
-use crate::job::file::Local;
-use crate::job::plan::{changed_keys, objection, placement, unplaceable_lines, warn};
-use crate::job::{self, newest};
-use crate::{Connection, Failure};
+use super::{Files, Request, order};
+use crate::job::check::{objection, placement, unplaceable_lines};
+use crate::job::difference::changed_keys;
+use crate::workstation::LocalJob;
+use crate::{Failure, job};
 
-const NAME_BYTES_MAX: usize = 255;
-
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Action {
+/// What an apply does with a job.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Action {
+    /// The job is as its file says.
     Keep,
     /// The job is unchanged, and its update or its run has not ended.
     Wait,
+    /// The cluster has no such job.
     Create,
+    /// The job differs from its file.
     Update,
     /// The job is unchanged, and is stopped or its run has failed.
     Start,
+    /// A VM has left the folder, and keeps its disk.
     Stop,
+    /// The job has left the folder.
     Delete,
 }
 
 impl Action {
-    pub(super) fn name(self) -> &'static str {
+    /// The released word.
+    pub fn name(self) -> &'static str {
         match self {
             Self::Keep => "none",
             Self::Wait => "wait",
@@ -62,7 +70,7 @@ impl Action {
 /// A job of the folder.
 pub(super) struct Item {
     path: PathBuf,
-    pub(super) local: Local,
+    pub(super) local: LocalJob,
     pub(super) action: Action,
     pub(super) after: BTreeSet<String>,
     /// The version that it was compared with.
@@ -80,85 +88,38 @@ impl Item {
     }
 }
 
-pub(super) struct Plan {
+/// What an apply would do with each job.
+pub struct Plan {
     /// Its name, qualified as a job's is. Empty before format 8.
-    pub(super) folder: String,
+    pub folder: String,
     pub(super) items: Vec<Item>,
     pub(super) pruned: Vec<(String, Action)>,
     /// The jobs as they were before the files were compared with them.
     before: Vec<JobSummary>,
 }
 
-/// Each job's file, by the job's name.
-pub(super) type Files = BTreeMap<String, (PathBuf, Local)>;
-
-pub(super) fn folder_name(text: &str) -> Result<String, String> {
-    match (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(|it: char| it == ':' || it.is_control()) {
-        true => Ok(text.into()),
-        false => {
-            Err(format!("{text:?} cannot name a folder: give --name with 1 to {NAME_BYTES_MAX} bytes and no colon"))
-        }
-    }
-}
-
-/// The failure has the last error, so that the stored deploy names a cause.
-fn refuse_any(errors: &[String]) -> Result<(), Failure> {
+/// Fails if a folder has errors. The failure has the last of them, so that the stored deploy names a cause.
+pub fn refuse_any(progress: &dyn Progress, errors: &[String]) -> Result<(), Failure> {
     let Some((last, others)) = errors.split_last() else { return Ok(()) };
     for error in others {
-        tell!("error: {error}");
+        progress.report(Level::Error, error.clone());
     }
     Err(Failure::Refused(format!("{last}\nThe folder cannot be applied; nothing is changed.")))
 }
 
-/// The job files of a folder.
-pub(in crate::job) fn paths(dir: &Path) -> Result<BTreeSet<PathBuf>, Failure> {
-    let paths = dir.read_dir().and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
-    let mut paths: BTreeSet<PathBuf> = paths.context(|| format!("read the folder {}", dir.display()))?;
-    // Editors and archivers leave hidden files.
-    paths.retain(|path| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-        name.ends_with(".toml") && !name.starts_with('.')
-    });
-    Ok(paths)
-}
-
-/// Parses the folder's files.
-pub(super) fn read(apply: &Apply, connection: &Connection) -> Result<Files, Failure> {
-    let paths = paths(&apply.dir)?;
-    if paths.is_empty() && !(apply.prune && apply.folder.is_some()) {
-        return Err(Failure::Refused(format!(
-            "{} has no *.toml file; to delete all its jobs, give --prune and --name",
-            apply.dir.display()
-        )));
-    }
-    let (mut files, mut errors) = (Files::new(), Vec::new());
-    for path in paths {
-        match Local::read(&path, &apply.vars, connection)
-            .map(|it| files.insert(it.draft.spec.name.clone(), (path.clone(), it)))
-        {
-            Err(fault) => errors.push(fault.to_string()),
-            Ok(Some((other, it))) => errors.push(format!(
-                "{} and {} are both the job {}",
-                other.display(),
-                path.display(),
-                it.draft.spec.name
-            )),
-            Ok(None) => {}
-        }
-    }
-    errors.extend(crate::route::conflict(files.values().map(|(_, local)| &local.draft.spec)));
-    refuse_any(&errors)?;
-    apply.vars.check_used(files.values().map(|(_, local)| local))?;
-    Ok(files)
-}
-
 impl Plan {
-    pub(super) async fn new(apply: &Apply, client: &Client, folder: String, files: Files) -> Result<Self, Failure> {
+    pub(super) async fn new(
+        apply: &Request<'_>,
+        client: &Client,
+        progress: &dyn Progress,
+        folder: String,
+        files: Files,
+    ) -> Result<Self, Failure> {
         let mut order =
             order::of(&Vec::from_iter(files.values().map(|(_, it)| &it.draft))).map_err(Failure::Refused)?;
         let before = job::all(&client.in_namespace("")).await?;
         let mut plan = Self { folder, items: Vec::new(), pruned: Vec::new(), before };
-        let remaining = plan.find_leavers(apply, &files)?;
+        let remaining = plan.find_leavers(apply, progress, &files)?;
         let mut errors = Vec::new();
         for (job, _) in &plan.pruned {
             if let Some(users) = plan.other_users(client, job, |user| files.contains_key(user)).await? {
@@ -178,7 +139,7 @@ impl Plan {
             errors.extend(
                 used.map(|(job, _)| format!("{}: it uses the job {job}, which would be pruned", path.display())),
             );
-            match plan.compare(apply, &client.in_namespace(namespace::of(&name)), path.clone(), local).await {
+            match plan.compare(apply, &client.in_namespace(namespace::of(&name)), progress, path.clone(), local).await {
                 Ok(item) => {
                     plan.items.push(Item { after: order.remove(&name).unwrap_or_default(), outside_needs, ..item })
                 }
@@ -188,19 +149,26 @@ impl Plan {
                 Err(failure) => errors.push(format!("{}: {failure}", path.display())),
             }
         }
-        refuse_any(&errors)?;
-        let changed = || plan.items.iter().filter(|it| ![Action::Keep, Action::Wait].contains(&it.action));
-        for item in changed() {
-            // The cluster cannot judge a job before those that it needs exist.
-            if !changed().any(|it| it.action == Action::Create && item.after.contains(it.name())) {
-                plan.warn(apply, &client.in_namespace(namespace::of(item.name())), &item.local.draft.spec).await?;
-            }
+        refuse_any(progress, &errors)?;
+        for item in plan.judged() {
+            plan.warn(&client.in_namespace(namespace::of(item.name())), progress, &item.local.draft.spec).await?;
         }
         Ok(plan)
     }
 
+    /// The changed jobs, but for those that need a new one: the cluster cannot judge a job before those exist.
+    pub(super) fn judged(&self) -> impl Iterator<Item = &Item> {
+        let changed = || self.items.iter().filter(|it| ![Action::Keep, Action::Wait].contains(&it.action));
+        changed().filter(move |item| !changed().any(|it| it.action == Action::Create && item.after.contains(it.name())))
+    }
+
     /// Compares the files again if one of the folder's jobs has changed since the first time.
-    pub(super) async fn refreshed(self, apply: &Apply, client: &Client) -> Result<Self, Failure> {
+    pub(super) async fn refreshed(
+        self,
+        apply: &Request<'_>,
+        client: &Client,
+        progress: &dyn Progress,
+    ) -> Result<Self, Failure> {
         let own = |jobs: &[JobSummary]| {
             let jobs = jobs.iter().filter_map(|it| it.job.as_ref().zip(it.spec.as_ref()));
             let own = jobs.filter(|(job, spec)| {
@@ -213,7 +181,7 @@ impl Plan {
             return Ok(self);
         }
         let files = self.items.into_iter().map(|item| (item.name().into(), (item.path, item.local))).collect();
-        let mut plan = Self::new(apply, client, self.folder, files).await?;
+        let mut plan = Self::new(apply, client, progress, self.folder, files).await?;
         for item in &mut plan.items {
             item.at_start = find(&self.before, item.name()).cloned().unwrap_or_default();
         }
@@ -250,11 +218,7 @@ impl Plan {
         find(&self.before, name).map_or(0, |it| it.healthy)
     }
 
-    async fn warn(&self, apply: &Apply, client: &Client, spec: &JobSpec) -> Result<(), Failure> {
-        // A deploy prints these itself.
-        if apply.check {
-            warn(client, spec, &client.get_job(&spec.name).await?).await?;
-        }
+    async fn warn(&self, client: &Client, progress: &dyn Progress, spec: &JobSpec) -> Result<(), Failure> {
         let placed = placement(client, spec).await?.unwrap_or_default();
         let mut lines = unplaceable_lines(&spec.name, &placed.unplaceable);
         let steps = placed.tasks.iter().filter(|it| !it.why.is_empty());
@@ -262,25 +226,30 @@ impl Plan {
         if let Some((job, _)) = self.pruned.first().filter(|_| !lines.is_empty()) {
             lines.push(format!("pruning comes last; if a job such as {job} is in the way: cairn job stop {job}"));
         }
-        lines.iter().for_each(|line| tell!("warning: {line}"));
+        lines.iter().for_each(|line| warning!(progress, "{line}"));
         Ok(())
     }
 
     /// Notes the jobs to prune. Returns the names of all jobs that there will be.
-    fn find_leavers(&mut self, apply: &Apply, files: &Files) -> Result<BTreeSet<String>, Failure> {
+    fn find_leavers(
+        &mut self,
+        apply: &Request<'_>,
+        progress: &dyn Progress,
+        files: &Files,
+    ) -> Result<BTreeSet<String>, Failure> {
         let all = self.before.iter().filter_map(|it| it.job.as_ref().zip(it.spec.as_ref()));
         let all: Vec<_> = all.filter(|(job, _)| !job.removed).collect();
         // With a variable as their namespace, the same files serve several environments.
         let used: BTreeSet<&str> = files.keys().chain([&self.folder]).map(|name| namespace::of(name)).collect();
         let applied = all.iter().filter(|(_, spec)| !self.folder.is_empty() && spec.folder == self.folder);
         let (own, elsewhere): (Vec<_>, Vec<_>) = applied.partition(|(job, _)| used.contains(namespace::of(&job.name)));
-        if let Some((job, _)) = elsewhere.first().filter(|_| apply.prune) {
-            tell!("warning: jobs such as {} are not pruned, because no file has their namespace", job.name);
+        if let Some((job, _)) = elsewhere.first().filter(|_| apply.prunes) {
+            warning!(progress, "jobs such as {} are not pruned, because no file has their namespace", job.name);
         }
         let own = || own.iter();
         // Many repositories have a folder called jobs.
         if let Some((job, _)) =
-            own().next().filter(|_| apply.folder.is_none() && own().all(|(job, _)| !files.contains_key(&job.name)))
+            own().next().filter(|_| !apply.is_named && own().all(|(job, _)| !files.contains_key(&job.name)))
         {
             let name = namespace::split(&self.folder).1;
             let found = format!("a folder called {name} has applied only other jobs, such as {}", job.name);
@@ -292,12 +261,11 @@ impl Plan {
             all.iter().map(|(job, _)| &job.name).chain(files.keys()).cloned().collect();
         for (job, spec) in own().filter(|(job, _)| !files.contains_key(&job.name)) {
             let name = &job.name;
-            if !apply.prune {
-                tell!("warning: the folder no longer has the job {name}; to delete such jobs, add --prune");
+            if !apply.prunes {
+                warning!(progress, "the folder no longer has the job {name}; to delete such jobs, add --prune");
                 continue;
             }
-            let json = apply.dir.join(format!("{}.json", namespace::split(name).1));
-            if json.exists() {
+            if let Some(json) = apply.unread.get(namespace::split(name).1) {
                 return Err(Failure::Refused(format!(
                     "the job {name} would be pruned, because {} is not a *.toml file",
                     json.display()
@@ -307,15 +275,22 @@ impl Plan {
             if vm::of(spec).is_none() && job.volume.is_empty() {
                 self.pruned.push((name.clone(), Action::Delete));
             } else {
-                tell!("warning: the VM {name} keeps its disk until: cairn vm delete {name}");
+                warning!(progress, "the VM {name} keeps its disk until: cairn vm delete {name}");
                 self.pruned.extend((!job.stopped).then(|| (name.clone(), Action::Stop)));
             }
         }
         Ok(remaining)
     }
 
-    async fn compare(&self, apply: &Apply, client: &Client, path: PathBuf, mut local: Local) -> Result<Item, Failure> {
-        apply.pull.pin(&mut local, client).await?;
+    async fn compare(
+        &self,
+        apply: &Request<'_>,
+        client: &Client,
+        progress: &dyn Progress,
+        path: PathBuf,
+        mut local: LocalJob,
+    ) -> Result<Item, Failure> {
+        local.pin(apply.workstation, Some(client)).await?;
         let spec = &mut local.draft.spec;
         let mut stored = client.get_job(&spec.name).await?;
         cairn_jobs::change::assume_password(&mut stored, spec);
@@ -326,11 +301,12 @@ impl Plan {
         let before = newest(&stored);
         let action = match Action::of(spec, &stored) {
             action if action == Action::Create || before.folder == self.folder => action,
-            _ if apply.adopt => Action::Update,
+            _ if apply.adopts => Action::Update,
             action if before.folder.is_empty() => {
                 if [Action::Keep, Action::Wait].contains(&action) {
-                    tell!(
-                        "warning: --prune will not know the job {}, which no folder has applied; add --adopt",
+                    warning!(
+                        progress,
+                        "--prune will not know the job {}, which no folder has applied; add --adopt",
                         spec.name
                     );
                 }
@@ -361,7 +337,7 @@ impl Plan {
     }
 
     /// Each job with its action and its changed settings.
-    pub(super) fn rows(&self) -> impl Iterator<Item = (&str, Action, &[String])> {
+    pub fn rows(&self) -> impl Iterator<Item = (&str, Action, &[String])> {
         let own = self.items.iter().map(|it| (it.name(), it.action, &it.changes[..]));
         own.chain(self.pruned.iter().map(|(name, action)| (&**name, *action, &[][..])))
     }
@@ -369,17 +345,4 @@ impl Plan {
 
 fn find<'a>(jobs: &'a [JobSummary], name: &str) -> Option<&'a JobSummary> {
     jobs.iter().find(|it| it.job.as_ref().is_some_and(|job| job.name == name))
-}
-
-pub(super) async fn folder(apply: &Apply, client: &Client) -> Result<String, Failure> {
-    match client.check_format(format::FOLDERS).await {
-        Err(ClientError::Invalid(why)) if !apply.prune && client.is_before(format::FOLDERS).await? => {
-            tell!("warning: a later --prune will not know these jobs: {why}");
-            return Ok(String::new());
-        }
-        checked => checked?,
-    }
-    let path = apply.dir.canonicalize().context(|| format!("find {}", apply.dir.display()))?;
-    let own = || folder_name(&path.file_name().unwrap_or_default().to_string_lossy());
-    Ok(client.qualified(&apply.folder.clone().map_or_else(own, Ok).map_err(Failure::Usage)?))
 }

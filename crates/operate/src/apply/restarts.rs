@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cairn_jobs::progress::Progress;
 use cairn_jobs::rollout::Goal;
+use cairn_jobs::warning;
 use cairn_model::proto::v1::JobSummary;
 use cairn_model::rules::namespace;
 use cairn_model::rules::service::wanted;
@@ -20,7 +22,12 @@ use crate::job::{self, rollout};
 const RENDERING: Duration = Duration::from_secs(3);
 
 /// A failed restart becomes the result of a job of the folder, and a warning for any other.
-pub(super) async fn await_all(client: &Client, plan: &Plan, results: &mut Results) -> Result<(), Failure> {
+pub(super) async fn await_all(
+    client: &Client,
+    progress: &dyn Progress,
+    plan: &Plan,
+    results: &mut Results,
+) -> Result<(), Failure> {
     let deployed = plan.items.iter().filter(|item| item.action != Action::Keep);
     let services = deployed.clone().filter(|item| item.local.draft.spec.service.is_some());
     let mut changed = BTreeSet::from_iter(services.map(|item| item.name().to_owned()));
@@ -54,12 +61,12 @@ pub(super) async fn await_all(client: &Client, plan: &Plan, results: &mut Result
         blocked.clear();
         changed.clear();
         followed.clear();
-        let waits = affected.iter().map(|(name, version)| await_one(client, name, *version));
+        let waits = affected.iter().map(|(name, version)| await_one(client, progress, name, *version));
         for ((name, _), failure) in affected.iter().zip(join_all(waits).await) {
             match (failure?, results.get_mut(name)) {
                 (None, _) => drop(changed.insert(name.clone())),
                 (Some(why), Some(result)) => *result = Err(Failure::Refused(why)),
-                (Some(why), None) => tell!("warning: {why}"),
+                (Some(why), None) => warning!(progress, "{why}"),
             }
         }
     }
@@ -67,9 +74,14 @@ pub(super) async fn await_all(client: &Client, plan: &Plan, results: &mut Result
 }
 
 /// Returns why the restart has failed, if it has.
-async fn await_one(client: &Client, name: &str, version: u64) -> Result<Option<String>, Failure> {
+async fn await_one(
+    client: &Client,
+    progress: &dyn Progress,
+    name: &str,
+    version: u64,
+) -> Result<Option<String>, Failure> {
     let client = client.in_namespace(namespace::of(name));
     let after = rollout::newest_event(&client, name).await?;
-    let report = rollout::follow(&client, name, (version, Goal::NewFiles), after).await?;
-    Ok((!report.is_success).then_some(report.words))
+    let report = rollout::follow(&client, progress, name, (version, Goal::NewFiles), after).await?;
+    Ok((!report.is_success()).then(|| report.to_string()))
 }

@@ -2,45 +2,34 @@
 
 use std::collections::BTreeMap;
 
+use cairn_jobs::note;
+use cairn_jobs::progress::{Progress, one_line};
 use cairn_jobs::rollout::{Goal, is_newest, last_attempt, outcome};
-use cairn_jobs::status::Health;
-use cairn_jobs::status::label;
+use cairn_jobs::status::{Health, health, label, newest, trouble};
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{ListEvents, Task, TaskPhase};
 use cairn_model::rules::service::wanted;
-use cairn_model::rules::task::{current, is_ended, progress};
+use cairn_model::rules::task::{self, current, is_ended};
 use cairn_sdk::client::Client;
-use serde_json::json;
 
-use super::service::{health, trouble};
-use super::{LOOK, Report, find, newest};
-
-use crate::{Connection, Failure, task};
+use super::{Outcome, POLL_INTERVAL, find};
+use crate::Failure;
+use crate::worker::title;
 
 /// The number of a job's newest event.
-pub(super) async fn newest_event(client: &Client, job: &str) -> Result<u64, Failure> {
+pub(crate) async fn newest_event(client: &Client, job: &str) -> Result<u64, Failure> {
     let known = client.list_events(ListEvents { job: job.into(), limit: 1, ..ListEvents::default() }).await?;
     Ok(known.last().map_or(0, |event| event.number))
 }
 
-/// Waits until a version of a service is healthy, prints the events after `after`, and returns the exit status.
-pub(super) async fn wait(
-    connection: &Connection,
+/// Waits until a version of a service has reached its goal or failed, and reports the events after `after`.
+pub(crate) async fn follow(
     client: &Client,
-    name: &str,
-    target: (u64, Goal),
-    after: u64,
-) -> Result<i32, Failure> {
-    Ok(follow(client, name, target, after).await?.print(connection.output))
-}
-
-/// Like [`wait`], but does not print the result.
-pub(super) async fn follow(
-    client: &Client,
+    progress: &dyn Progress,
     name: &str,
     (version, goal): (u64, Goal),
     mut after: u64,
-) -> Result<Report, Failure> {
+) -> Result<Outcome, Failure> {
     let (mut told, mut looks) = (BTreeMap::new(), 0_u32);
     // Ignore the failures of attempts that predate this command.
     let instances = if goal == Goal::Update { Vec::new() } else { find(client, name).await?.1.instances };
@@ -52,34 +41,23 @@ pub(super) async fn follow(
         // The jobs of a project or a folder report at the same time.
         let has_project = newest(&reply).steps.iter().flat_map(|step| &step.options).any(|it| !it.project.is_empty());
         let prefix = if has_project || !newest(&reply).folder.is_empty() { format!("{name}: ") } else { String::new() };
-        events
-            .iter()
-            .for_each(|event| tell!("{prefix}{}: {}", label(&event.kind), crate::output::one_line(&event.text)));
+        events.iter().for_each(|event| note!(progress, "{prefix}{}: {}", label(&event.kind), one_line(&event.text)));
         if let Some(outcome) = outcome(&job, &reply, (version, goal), before) {
-            let (result, why, is_success) = (outcome.result.name(), &outcome.why, outcome.result.is_success());
-            if is_success {
-                crate::route::confirm(client, name, reply, &prefix).await;
+            if outcome.result.is_success() {
+                crate::route::confirm(client, progress, name, reply, &prefix).await;
             }
-            let changed = goal == Goal::Update;
-            let document =
-                json!({ "name": name, "version": version, "changed": changed, "result": result, "why": why });
-            let words = format!("version {version} of job {name} {outcome}");
-            return Ok(Report {
-                document,
-                row: vec![name.into(), version.to_string(), result.into()],
-                words,
-                is_success,
-            });
+            return Ok(Outcome::Rollout { job: name.into(), version, changed: goal == Goal::Update, outcome });
         }
         // Count polls, so that only long waits are reported.
         looks += 1;
         let is_on_all_workers = newest(&reply).service.is_some_and(|service| service.on_all_workers);
         if looks == 10 && is_on_all_workers && wanted(&job, &newest(&reply)) == 0 {
-            tell!("{name} waits: no worker that is online has its features and is large enough");
+            note!(progress, "{name} waits: no worker that is online has its features and is large enough");
         }
         let is_earlier = |hook: &&Task| !is_ended(hook) && job.rollout.as_ref().is_some_and(|it| it.hook != hook.id);
         if let Some(hook) = reply.hook.as_ref().filter(|_| looks == 10).filter(is_earlier) {
-            tell!(
+            note!(
+                progress,
                 "{0} of an earlier version still runs, and comes first; to end it: cairn task stop {0}",
                 task::name(hook)
             );
@@ -87,36 +65,35 @@ pub(super) async fn follow(
         if looks.is_multiple_of(10) {
             let error = job.rollout.as_ref().map(|it| &it.deployment_error).filter(|error| !error.is_empty());
             if let Some(error) = error.filter(|error| told.insert(0, (*error).clone()).as_ref() != Some(error)) {
-                tell!("{error}; this is tried again");
+                note!(progress, "{error}; this is tried again");
             }
             for task in reply.instances.iter().filter(|task| is_newest(task, &reply)) {
                 let text = match (health(task), current(task)) {
-                    (Health::Unreachable, Some(attempt)) => format!(
-                        "is on worker {}, which does not answer",
-                        crate::admin::worker::title(client, attempt.worker).await
-                    ),
+                    (Health::Unreachable, Some(attempt)) => {
+                        format!("is on worker {}, which does not answer", title(client, attempt.worker).await)
+                    }
                     (Health::Unhealthy, _) if !trouble(task).is_empty() => {
                         format!("is not healthy yet: {}", trouble(task))
                     }
                     _ => continue,
                 };
                 if told.insert(task.id, text.clone()).as_ref() != Some(&text) {
-                    tell!("{} {text}", task::name(task));
+                    note!(progress, "{} {text}", task::name(task));
                 }
             }
             let tasks = reply.hook.iter().chain(&reply.preparations).chain(&reply.instances);
-            for (id, name, text) in tasks.clone().filter_map(|it| Some((it.id, task::name(it), progress(it)?))) {
+            for (id, name, text) in tasks.clone().filter_map(|it| Some((it.id, task::name(it), task::progress(it)?))) {
                 if told.insert(id, text.into()).as_deref() != Some(text) {
-                    tell!("{name}: {text}");
+                    note!(progress, "{name}: {text}");
                 }
             }
             for waiting in tasks.filter(|task| task.phase() == TaskPhase::Pending).take(10) {
                 let why = client.get_task(By::Id(waiting.id)).await?.waiting_for;
                 if !why.is_empty() && told.insert(waiting.id, why.clone()).as_ref() != Some(&why) {
-                    tell!("{0} waits: {why}; see: cairn task why {0}", task::name(waiting));
+                    note!(progress, "{0} waits: {why}; see: cairn task why {0}", task::name(waiting));
                 }
             }
         }
-        client.pause(LOOK).await;
+        client.pause(POLL_INTERVAL).await;
     }
 }

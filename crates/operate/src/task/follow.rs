@@ -1,19 +1,18 @@
-//! Prints a task's output, attempt by attempt, until the task has ended.
+//! Reads a task's output, attempt by attempt, until the task has ended.
 
 use std::collections::BTreeSet;
-
 use std::time::Duration;
 
+use cairn_jobs::note;
+use cairn_jobs::progress::Progress;
 use cairn_model::backoff::Backoff;
 use cairn_model::ids::TaskId;
 use cairn_model::limits::OUTPUT_BYTES_KEPT;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{OutputRecord, OutputRequest, Task};
-use cairn_model::rules::task::{current, is_ended};
+use cairn_model::rules::task::{current, is_ended, name};
 use cairn_sdk::client::{Client, ClientError};
 
-use super::name;
-use super::printer::{Printer, Selection};
 use crate::Failure;
 
 /// Shortest and longest interval between two polls of a task; it doubles while nothing happens.
@@ -23,7 +22,7 @@ const POLL_MAX: Duration = Duration::from_millis(200);
 const POLLS_BEFORE_REPORT: u32 = 9;
 
 /// Receives a task's output.
-pub(crate) trait Follower {
+pub trait Follower {
     /// Called when an attempt starts.
     fn begin(&mut self, attempt: u64);
     /// Receives bytes of standard output or standard error.
@@ -36,47 +35,20 @@ pub(crate) trait Follower {
     fn holds(&self) -> bool;
 }
 
-/// Prints the selected output of a task.
-pub(crate) async fn show(client: &Client, id: TaskId, selection: Selection) -> Result<(), Failure> {
-    let task = client.get_task(By::Id(id.0)).await?.found.unwrap_or_default();
-    let attempts = selection.scope().of_task(&task);
-    if selection.previous && attempts.is_empty() {
-        tell!("task {} has no previous attempt", name(&task));
-    }
-    let (last, earlier) = attempts.split_last().unzip();
-    for attempt in earlier.unwrap_or_default() {
-        let printer = Printer::new(Selection { follow: false, ..selection }, None);
-        show_from(client, id, Some(attempt.token), printer).await.unwrap_or_else(|failure| tell!("{failure}"));
-    }
-    show_from(client, id, last.map(|attempt| attempt.token), Printer::new(selection, None)).await
-}
-
-/// Prints the output so far of an attempt, and with `--follow` goes on until its task has ended.
-pub(crate) async fn show_from(client: &Client, id: TaskId, token: Option<u64>, mut to: Printer) -> Result<(), Failure> {
-    let Selection { follow, tail, .. } = to.selection;
-    let mut from = (0, 0);
-    let mut result = Ok(());
-    if let Some(token) = token.filter(|_| !follow || tail.is_some()) {
-        from.0 = token;
-        let request = OutputRequest { task: id.0, token, ..OutputRequest::default() };
-        result = copy(client, request, &mut from.1, &mut to).await.map(drop).map_err(Failure::from);
-    }
-    if follow {
-        to.flush(false);
-        result = follow_from(client, id, from, &mut to).await.map(drop);
-    }
-    to.flush(true);
-    result
-}
-
 /// Passes a task's output to a follower until the task has ended or the reader has closed the output.
-pub(crate) async fn follow(client: &Client, id: TaskId, to: &mut (dyn Follower + Send)) -> Result<Task, Failure> {
-    follow_from(client, id, (0, 0), to).await
+pub async fn follow(
+    client: &Client,
+    progress: &dyn Progress,
+    id: TaskId,
+    to: &mut (dyn Follower + Send),
+) -> Result<Task, Failure> {
+    follow_from(client, progress, id, (0, 0), to).await
 }
 
 /// Like [`follow`], but resumes at an offset in the output of an attempt.
-async fn follow_from(
+pub async fn follow_from(
     client: &Client,
+    progress: &dyn Progress,
     id: TaskId,
     (mut begun, mut offset): (u64, u64),
     to: &mut (dyn Follower + Send),
@@ -90,7 +62,7 @@ async fn follow_from(
             // The task does not depend on this connection, so keep retrying.
             Err(ClientError::Unavailable(why)) => {
                 if !std::mem::replace(&mut alone, true) {
-                    tell!("no member answers; task {id} continues; retrying: {why}");
+                    note!(progress, "no member answers; task {id} continues; retrying: {why}");
                 }
                 client.pause(POLL_MAX).await;
                 continue;
@@ -98,14 +70,14 @@ async fn follow_from(
             reply => reply?,
         };
         if std::mem::take(&mut alone) {
-            tell!("a member answers again");
+            note!(progress, "a member answers again");
         }
         let task =
             reply.found.ok_or_else(|| Failure::Refused(format!("task {id} is no longer in the task history")))?;
         // Report only long waits.
         waited = if reply.waiting_for.is_empty() { 0 } else { waited + 1 };
         if waited >= POLLS_BEFORE_REPORT && reply.waiting_for != told {
-            tell!("task {} waits: {}", name(&task), reply.waiting_for);
+            note!(progress, "task {} waits: {}", name(&task), reply.waiting_for);
             told = reply.waiting_for;
         }
         if let Some(token) = task.attempts.last().map(|attempt| attempt.token).filter(|token| !printed.contains(token))
@@ -151,7 +123,7 @@ async fn follow_from(
 
 /// Copies the output of an attempt, advances `offset`, and reports bytes that were dropped before they could be read.
 /// Returns true at the final end of the output.
-async fn copy(
+pub async fn copy(
     client: &Client,
     request: OutputRequest,
     offset: &mut u64,

@@ -28,7 +28,7 @@ use cairn_sys::terminal::progress::Bar;
 
 use crate::admin::worker::{Titles, title, titles};
 use crate::vm::archive::download;
-use crate::{Failure, Output, job};
+use crate::{Failure, Output};
 
 /// How long a worker may take to list, or to finish, a volume with millions of files.
 const TREE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -78,7 +78,8 @@ async fn job_of(client: &Client, owner: &str) -> Result<GetJobReply, Failure> {
     let mut waited = Duration::ZERO;
     loop {
         let reply = client.get_job(job).await?;
-        let is_surplus = job::newest(&reply).service.is_some_and(|it| !it.on_all_workers && place >= it.count);
+        let is_surplus =
+            cairn_jobs::status::newest(&reply).service.is_some_and(|it| !it.on_all_workers && place >= it.count);
         let is_unwanted = is_surplus || reply.job.as_ref().is_some_and(|job| job.stopped);
         let is_silent = |task: &Task| task.instance.as_ref().is_some_and(|it| it.silent);
         let runs = reply.instances.iter().any(|task| name(task) == owner && !is_ended(task) && !is_silent(task));
@@ -191,7 +192,7 @@ impl Contents {
 /// Opens an archive, and checks it against the job that gets it.
 fn open_archive(path: &Path, job: &str, reply: &GetJobReply) -> Result<Reader, String> {
     let archive = Reader::open(path).map_err(|error| error.to_string())?;
-    let spec = job::newest(reply);
+    let spec = cairn_jobs::status::newest(reply);
     let found = archive.layout.names();
     let wanted = Vec::from_iter(spec.service.as_ref().and(options_of(&spec)).into_iter().flat_map(sharing::names));
     if reply.job.is_none() {

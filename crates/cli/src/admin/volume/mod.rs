@@ -4,25 +4,22 @@ pub(crate) mod archive;
 pub(crate) mod backups;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use cairn_jobs::volume::{Row, rows};
 use cairn_jobs::worker::WorkerName;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::{DecideCopy, ListVolumesReply, Volume};
 use cairn_model::rules::namespace;
-use cairn_model::rules::publish::is_fit;
+use cairn_operate::volume::wait_for_health;
 use cairn_sdk::client::{Client, ClientError};
 use clap::Subcommand;
 use serde_json::json;
 
 use super::worker::{Titles, id_of, optional_id, titles};
+use crate::progress::Stderr;
 use crate::units::bytes_text;
 use crate::vm::orders;
 use crate::{Connection, Failure, Output, output};
-
-/// How often a move looks whether its instance is healthy again: for half a minute.
-const START_POLLS: u32 = 120;
 
 /// The commands for volumes.
 #[derive(Subcommand)]
@@ -136,7 +133,7 @@ pub enum VolumeCommand {
 /// What an order or a drain is doing with the volume, in the line of its home.
 fn pending(row: &Row<'_>, title: Titles<'_>) -> Option<String> {
     let volume = row.volume.filter(|volume| volume.home == row.worker)?;
-    orders::pending(volume, title).or_else(|| super::drain::departure(volume))
+    cairn_operate::volume::orders::pending(volume, title).or_else(|| cairn_operate::drain::departure(volume))
 }
 
 impl VolumeCommand {
@@ -175,7 +172,7 @@ impl VolumeCommand {
                 )
                 .await?;
                 if volume.place.is_some() && volume.attempt > 0 {
-                    wait_for_health(&client, volume).await?;
+                    wait_for_health(&client, &Stderr, volume).await?;
                 }
             }
             Self::Backup { name, new_repository } => {
@@ -231,23 +228,6 @@ impl VolumeCommand {
         }
         Ok(())
     }
-}
-
-/// Waits until the instance of a volume is healthy on it, and warns if it is not.
-async fn wait_for_health(client: &Client, volume: &Volume) -> Result<(), Failure> {
-    let (owner, name) = (volume.owner(), &volume.job);
-    let uses_it =
-        |task: &cairn_model::proto::v1::Task| task.instance.as_ref().is_some_and(|it| it.volume == volume.name);
-    for _ in 0..START_POLLS {
-        let reply = client.get_job(name).await?;
-        let is_stopped = reply.job.is_none_or(|job| job.stopped);
-        if is_stopped || reply.instances.iter().any(|it| uses_it(it) && is_fit(it)) {
-            return Ok(());
-        }
-        client.pause(Duration::from_millis(250)).await;
-    }
-    tell!("warning: {owner} is not healthy yet; see: cairn job status {name}");
-    Ok(())
 }
 
 async fn decide(
@@ -349,21 +329,6 @@ fn last_backup(row: &Row<'_>) -> String {
         Some(seconds) => format!("{}d ago", seconds / 86_400),
     };
     if volume.backup.as_ref().is_some_and(|it| it.failed_task > 0) { format!("{age}, failing") } else { age }
-}
-
-/// The VMs whose volumes are on a worker, each with its volume's name.
-pub(crate) async fn on_worker(client: &Client, worker: NodeId) -> Result<Vec<(String, String)>, ClientError> {
-    let (mut found, mut after) = (Vec::new(), String::new());
-    loop {
-        let page = client.list_jobs(&after).await?;
-        for job in page.jobs.into_iter().filter_map(|summary| summary.job) {
-            found.extend((job.home == worker.0).then(|| (job.name.clone(), job.volume)));
-            after = job.name;
-        }
-        if !page.more {
-            return Ok(found);
-        }
-    }
 }
 
 /// The instances of services whose volumes are on a worker, each with the volume's name.
