@@ -14,6 +14,7 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ("jobs", &["cairn-state", "cairn-sys", "cairn-sdk"]),
     ("drivers", &["cairn-state", "cairn-raft", "cairn-sdk"]),
     ("cli", &["cairn-state", "cairn-raft"]),
+    ("compose", &["cairn-state", "cairn-sys", "cairn-sdk", "clap"]),
     ("operate", &["cairn-state", "cairn-raft", "cairn-drivers", "clap"]),
     ("node", &["cairn-drivers"]),
 ];
@@ -148,7 +149,7 @@ fn every_crate_is_tested_from_the_root_on_the_shared_build() {
 fn the_simulator_depends_on_no_unoptimised_crate() {
     let config: toml::Table = std::fs::read_to_string(root().join(".cargo/config.toml")).unwrap().parse().unwrap();
     let mut packages = config["profile"]["dev"]["package"].as_table().unwrap().iter();
-    let below = dependencies("node");
+    let below = &dependencies("node") | &dependencies("operate");
     assert_eq!(packages.find(|(name, it)| it["opt-level"].as_integer() == Some(0) && below.contains(*name)), None);
 }
 

@@ -3,13 +3,17 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use cairn_compose::images::Builder;
+use cairn_compose::imports::Directories;
 use cairn_jobs::file::{self, Draft, Origin as _};
 use cairn_model::error::Fault;
+use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::JobStep;
 use cairn_operate::workstation::{Blobs, LocalJob};
 use cairn_operate::{Failure, Workstation};
 use cairn_sdk::client::Client;
 
+use crate::admin::volume::archive::{self, Input};
 use crate::package::{self, Beside};
 use crate::upload::{self, Sources};
 
@@ -51,6 +55,24 @@ impl Workstation for ThisMachine {
             package::known::keep_digests(spec, &client.get_job(&spec.name).await?);
         }
         Ok(upload::blobs(sources))
+    }
+
+    fn parse_job(&self, text: &str, path: &Path) -> Result<LocalJob, Fault> {
+        parse_job(text, path, &[])
+    }
+
+    fn build(&self, builder: Builder, arguments: &[String]) -> std::io::Result<()> {
+        cairn_drivers::source::build::run(builder.program, &builder.command(arguments)[1..])
+    }
+
+    async fn import(
+        &self,
+        client: &Client,
+        owner: &str,
+        directories: &Directories,
+        worker: Option<NodeId>,
+    ) -> Result<u64, Failure> {
+        archive::import(client, owner, Input::Directories(directories), (worker, false)).await
     }
 }
 

@@ -14,6 +14,7 @@
 //! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
 
 pub mod apply;
+pub mod compose;
 pub mod deploy;
 pub mod drain;
 mod failure;

@@ -1,13 +1,18 @@
-//! The user's machine, as far as procedures need it: the files that jobs name, and their uploads.
+//! The user's machine, as far as procedures need it: the files that jobs name, their uploads, and its builder.
 
 use std::io;
+use std::path::Path;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairn_compose::images::Builder;
+use cairn_compose::imports::Directories;
 use cairn_jobs::change::new_files;
 use cairn_jobs::file::Draft;
 use cairn_jobs::note;
 use cairn_jobs::progress::Progress;
+use cairn_model::error::Fault;
+use cairn_model::ids::NodeId;
 use cairn_model::limits::JOB_SPEC_BYTES_MAX;
 use cairn_model::proto::v1::{File, JobSpec, PutJob};
 use cairn_model::rules::job::check_put;
@@ -22,6 +27,21 @@ pub trait Workstation {
     /// Moves a draft's packages into its specification, and returns the blobs that the cluster may lack. The client is in
     /// the job's namespace. Without one nothing is downloaded, and the result is only good for validation.
     async fn pin_packages(&self, draft: &mut Draft, client: Option<&Client>) -> Result<Blobs, Failure>;
+
+    /// Parses a job's file, as if it was read from `path`.
+    fn parse_job(&self, text: &str, path: &Path) -> Result<LocalJob, Fault>;
+
+    /// Builds an image.
+    fn build(&self, builder: Builder, arguments: &[String]) -> io::Result<()>;
+
+    /// Copies directories into a new volume of an instance, on a worker or on the only one. Returns that worker.
+    async fn import(
+        &self,
+        client: &Client,
+        owner: &str,
+        directories: &Directories,
+        worker: Option<NodeId>,
+    ) -> Result<u64, Failure>;
 }
 
 /// A blob that a specification names, and whose bytes the workstation has.

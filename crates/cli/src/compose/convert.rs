@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use cairn_drivers::source::build::Builder;
+use cairn_compose::application::{Setting, services};
+use cairn_compose::images::Builder;
+use cairn_compose::load::absolute;
+use cairn_compose::{Project, imports, job_file, secrets, volumes};
 use cairn_model::error::Context;
 use cairn_model::rules::namespace::DEFAULT;
+use cairn_operate::compose::parse;
 use serde_json::json;
 
-use super::application::Setting;
-use super::load::{Project, absolute};
-use super::{import, job_file, namespace, parse, secrets, services, volumes};
+use crate::progress::Stderr;
+use crate::workstation::ThisMachine;
 use crate::{Connection, Failure, Output, output};
 
 pub(super) fn convert(
@@ -20,10 +23,12 @@ pub(super) fn convert(
     builder: Builder,
     mut setting: Setting,
 ) -> Result<(), Failure> {
-    let mut services = services(project, &mut setting, builder, true)?;
+    let mut services = services(project, &mut setting, builder, &Stderr, true)?;
     volumes::assign(&mut services, &setting.stored).map_err(Failure::Refused)?;
-    volumes::pass_backups(&mut services).map_err(Failure::Refused)?;
-    for name in import::filled(&services, &setting.stored).keys().chain(setting.stored.external.keys()) {
+    volumes::pass_backups(&Stderr, &mut services).map_err(Failure::Refused)?;
+    for name in
+        imports::filled(&*project.checkout, &services, &setting.stored).keys().chain(setting.stored.external.keys())
+    {
         tell!("warning: the volume {name} starts empty, unless you fill it first with cairn volume import");
     }
     let used = secrets::Prefixes::new(namespace(connection), &project.name).used(&services);
@@ -32,7 +37,7 @@ pub(super) fn convert(
     for service in &services {
         let (path, text) =
             (dir.join(format!("{}.toml", service.job)), job_file::text(service, &project.name, &absolute(dir), &keys));
-        parse(service, &text, dir)?;
+        parse(&ThisMachine::default(), service, &text, dir)?;
         if path.exists() {
             return Err(Failure::Refused(format!("{} exists; delete it, or choose another --dir", path.display())));
         }
@@ -82,4 +87,8 @@ pub(super) fn convert(
         }
     }
     Ok(())
+}
+
+fn namespace(connection: &Connection) -> &str {
+    connection.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT)
 }

@@ -1,56 +1,23 @@
-//! `cairn compose`. Each service becomes a job's file. Beside those jobs, the cluster only keeps a row with the project's
-//! defaults and images.
-//!
-//! | step | files |
-//! |---|---|
-//! | one document | `load`, `document`, `variables` |
-//! | its services, with all errors and warnings | `application`, `service`, `network`, `mounts`, `binds`, `labels`, `defaults`, `fields` |
-//! | their jobs | `volumes`, `job_file` |
-//! | on a cluster | `cluster`, `prepare`, `images`, `secrets` |
-//! | the commands | `up`, `import`, `one_off`, `control`, `show`, `convert` |
+//! `cairn compose`. `cairn-compose` converts the files, and `cairn_operate::compose` changes the cluster.
 
-mod application;
-mod binds;
-mod cluster;
 mod control;
 mod convert;
-mod defaults;
-mod document;
-mod fields;
-mod images;
 mod import;
-mod job_file;
-mod labels;
-mod load;
-mod mounts;
-mod network;
 mod one_off;
-mod prepare;
-mod secrets;
-mod service;
 mod show;
-#[cfg(test)]
-mod tests;
+mod source;
 mod up;
-mod variables;
-mod volumes;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use cairn_drivers::source::build::{BUILDERS, Builder};
-use cairn_model::error::{Context, Fault};
-use cairn_model::rules::namespace::DEFAULT;
+use cairn_compose::application::Setting;
+use cairn_compose::images::Builder;
+use cairn_operate::compose::control::{start, stop};
 use clap::{Args, Subcommand};
 
-use self::application::Setting;
-use self::cluster::Cluster;
-use self::defaults::Defaults;
-use self::fields::Notes;
-pub(crate) use self::load::Source;
-use self::load::{Files, Project, label};
-use self::service::Service;
+pub(crate) use self::source::Source;
+use self::source::{Defaults, Files, builder, installed_builder};
 use crate::{Connection, Failure};
-use cairn_operate::workstation::LocalJob;
 
 /// The commands for Compose files.
 #[derive(Subcommand)]
@@ -164,14 +131,6 @@ impl Timeout {
     }
 }
 
-fn builder(name: &str) -> Result<Builder, String> {
-    BUILDERS.into_iter().find(|it| it.program == name).ok_or_else(|| "write docker, podman or buildah".into())
-}
-
-fn namespace(connection: &Connection) -> &str {
-    connection.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT)
-}
-
 impl ComposeCommand {
     /// Runs the command and returns the exit status.
     pub(crate) async fn run(&self, source: &Source, connection: &Connection) -> Result<i32, Failure> {
@@ -180,16 +139,17 @@ impl ComposeCommand {
             Self::Up(up) => up.run(source, connection).await?,
             Self::Down { files, volumes, forget, remove_orphans: _, timeout } => {
                 timeout.warn();
-                open(&source.with(files), connection).await?.0.down(*volumes, *forget, output).await?;
+                let (cluster, _) = source.with(files).open(connection).await?;
+                control::print_down(output, &cluster, &cluster.down(*volumes, *forget).await?, *volumes);
             }
             Self::Ps(ps) => {
-                let (cluster, project) = open(source, connection).await?;
+                let (cluster, project) = source.open(connection).await?;
                 ps.run(&cluster, project.as_ref(), output).await?;
             }
-            Self::Logs(logs) => return logs.run(&open(source, connection).await?.0).await,
+            Self::Logs(logs) => return logs.run(&source.open(connection).await?.0).await,
             Self::Exec(exec) => {
                 one_off::refuse_long_user(&exec.command)?;
-                return exec.run(&open(source, connection).await?.0).await;
+                return exec.run(&source.open(connection).await?.0).await;
             }
             Self::Run(run) => {
                 one_off::refuse_long_user(&run.command)?;
@@ -197,59 +157,29 @@ impl ComposeCommand {
                 return run.run(source, connection).await;
             }
             Self::Stop(chosen) => {
-                let (cluster, project) = open(source, connection).await?;
-                control::stop(&cluster, project.as_ref(), chosen.services(), output).await?;
+                let (cluster, project) = source.open(connection).await?;
+                control::print_jobs(
+                    output,
+                    &cluster,
+                    "stopped",
+                    &stop(&cluster, project.as_ref(), chosen.services()).await?,
+                );
             }
             Self::Start(chosen) | Self::Restart(chosen) => {
-                let (cluster, project) = open(source, connection).await?;
+                let (cluster, project) = source.open(connection).await?;
                 let restarts = matches!(self, Self::Restart(_));
-                control::start(&cluster, project.as_ref(), chosen.services(), restarts, output).await?;
+                let jobs = start(&cluster, project.as_ref(), chosen.services(), restarts).await?;
+                control::print_jobs(output, &cluster, if restarts { "restarted" } else { "started" }, &jobs);
             }
             Self::Pull(pull) => pull.run(connection, source.load()?).await?,
             Self::Import(import) => import.run(connection, &source.load()?).await?,
             Self::Config(config) => config.run(source.load()?, output)?,
             Self::Convert { files, defaults, dir, builder } => {
-                let setting = Setting { has_docker_defaults: *defaults == Defaults::Docker, ..Setting::default() };
-                let builder = builder.unwrap_or_else(Builder::find);
+                let setting = Setting { has_docker_defaults: defaults.is_docker(), ..Setting::default() };
+                let builder = builder.unwrap_or_else(installed_builder);
                 convert::convert(connection, &source.with(files).load()?, dir, builder, setting)?;
             }
         }
         Ok(0)
     }
-}
-
-/// For the commands that need no file if they have the project's name.
-async fn open(source: &Source, connection: &Connection) -> Result<(Cluster, Option<Project>), Failure> {
-    let (name, project) = match (&source.project_name, source.load()) {
-        (_, Ok(project)) => (project.name.clone(), Some(project)),
-        (Some(name), Err(_)) => (label(name), None),
-        (None, Err(fault)) => return Err(fault.into()),
-    };
-    let cluster = Cluster::read(connection, &name).await?;
-    if let Some(project) = &project {
-        cluster.check_name(project).await?;
-    }
-    Ok((cluster, project))
-}
-
-/// Reads a project's services. The error lists everything that is wrong.
-fn services(project: &Project, setting: &mut Setting, builder: Builder, warns: bool) -> Result<Vec<Service>, Fault> {
-    let notes = Notes::default();
-    let services = application::read(project, setting, builder, &notes);
-    for (why, keys) in notes.warnings.take().into_iter().filter(|_| warns) {
-        tell!("warning: {}: {why}", keys.join(", "));
-    }
-    let errors = notes.errors.take();
-    errors.iter().for_each(|error| tell!("error: {error}"));
-    if errors.is_empty() {
-        Ok(services)
-    } else {
-        Err(Fault::new(format!("project {} is refused; nothing is changed", project.name)))
-    }
-}
-
-/// Reads the text of a service's job, as a file in `dir`.
-fn parse(service: &Service, text: &str, dir: &Path) -> Result<LocalJob, Fault> {
-    crate::workstation::parse_job(text, &dir.join(&service.job), &[])
-        .context(|| format!("convert the service {}", service.name))
 }

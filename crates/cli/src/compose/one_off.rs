@@ -2,31 +2,30 @@
 
 use std::io::IsTerminal as _;
 
-use cairn_drivers::source::build::Builder;
+use cairn_compose::application::select;
+use cairn_compose::images::{Builder, Policy};
+use cairn_compose::job_file::OF_SERVICES;
+use cairn_compose::service::{Service, as_text};
 use cairn_model::ids::TaskId;
 use cairn_model::limits::INSTANCES_MAX;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{ContainerCommand, JobSpec, TaskPhase};
 use cairn_model::rules::task::is_ended;
+use cairn_operate::compose::prepare::{Choices, Preparation};
+use cairn_operate::compose::up::run_all;
+use cairn_operate::compose::{Cluster, ONE_OFF_INFIX};
+use cairn_operate::job::POLL_INTERVAL;
 use cairn_sdk::client::Client;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::application::select;
-use super::cluster::{Cluster, POLL};
-use super::images::Policy;
-use super::job_file::OF_SERVICES;
-use super::load::Source;
-use super::prepare::Preparation;
-use super::service::{Service, as_text};
-use super::up::run_all;
+use super::source::{Defaults, Source, builder, installed_builder, read_cluster};
 use crate::progress::Stderr;
 use crate::units::whole;
+use crate::workstation::ThisMachine;
 use crate::{Connection, Failure, task};
 use cairn_operate::task::follow::follow;
 
-/// What the name of a one-off's job has between its service and its number.
-pub(super) const INFIX: &str = "--run-";
 /// Keeps a container alive for a command with input. It ends by itself if this process is killed.
 const IDLE: [&str; 2] = ["sleep", "86400"];
 const INTERRUPTED: i32 = 130;
@@ -100,7 +99,7 @@ pub(crate) struct Exec {
 }
 
 impl Exec {
-    pub(super) async fn run(&self, cluster: &Cluster) -> Result<i32, Failure> {
+    pub(super) async fn run(&self, cluster: &Cluster<'_>) -> Result<i32, Failure> {
         let command = &self.command;
         if command.program().is_empty() {
             return Err(Failure::usage("name a command after the service, such as sh"));
@@ -147,14 +146,14 @@ pub(crate) struct Run {
     #[arg(long)]
     build: bool,
     /// Program that builds images: docker, podman or buildah [default: the first that is installed]
-    #[arg(long, value_parser = super::builder)]
+    #[arg(long, value_parser = builder)]
     builder: Option<Builder>,
     /// When to ask the registry for a tag: always, missing or never [default: pull_policy, or missing]
     #[arg(long, value_name = "POLICY")]
     pull: Option<Policy>,
     /// As for `up`
     #[arg(long, env = "CAIRN_COMPOSE_DEFAULTS")]
-    defaults: Option<super::defaults::Defaults>,
+    defaults: Option<Defaults>,
     /// Accepted for Docker's sake: this is the default
     #[arg(long)]
     rm: bool,
@@ -167,17 +166,20 @@ impl Run {
         let names = &self.command.words[..1];
         let mut project = source.load()?;
         project.activate(names)?;
-        let builder = self.builder.unwrap_or_else(Builder::find);
-        let mut cluster = Cluster::read(connection, &project.name).await?;
-        let mut setting = cluster.setting(&project, self.defaults).await?;
-        if setting.is_as_released() {
-            project.read_as_released(names)?;
-        }
+        let cluster = read_cluster(connection, &project.name).await?;
         let is_new = !cluster.jobs.contains_key(&project.job_of(&names[0]));
-        let all = super::services(&project, &mut setting, builder, is_new)?;
-        let builder = (self.build || is_new).then_some(builder);
-        let mut preparation =
-            Preparation { project: &project, cluster, setting, all, builder, pull: self.pull, removes_orphans: false };
+        let choices = Choices {
+            services: names,
+            has_docker_defaults: self.defaults.map(Defaults::is_docker),
+            builder: self.builder.unwrap_or_else(installed_builder),
+            builds: self.build || is_new,
+            pull: self.pull,
+            removes_orphans: false,
+            scale: &[],
+            warns: is_new,
+        };
+        let workstation = ThisMachine::default();
+        let mut preparation = Preparation::new(cluster, &workstation, project, &choices).await?;
         let imports = preparation.plan_volumes(&select(&preparation.all, names, self.no_deps))?;
 
         // Dependencies that have been started stay as they are.
@@ -193,7 +195,7 @@ impl Run {
         self.adapt(&mut services[last])?;
         let (mut specs, _) = preparation.prepare(&services, &imports).await?;
         let cluster = &preparation.cluster;
-        let failed = run_all(None, &cluster.client, &services[..last], &specs).await?;
+        let failed = run_all(cluster, &|_, outcome| tell!("{outcome}"), &services[..last], &specs).await?;
         if !failed.is_empty() {
             return Err(Failure::Refused(format!("the command has not run: {}", failed.join("; "))));
         }
@@ -219,7 +221,7 @@ impl Run {
     /// Makes a job that runs once of a service. It has neither its ports nor its names.
     fn adapt(&self, service: &mut Service) -> Result<(), Failure> {
         let number = cairn_sys::wall_ms() as u32 ^ std::process::id().rotate_left(16);
-        service.job = format!("{:.49}{INFIX}{number:08x}", service.job);
+        service.job = format!("{:.49}{ONE_OFF_INFIX}{number:08x}", service.job);
         service.runs_once = true;
         service.pull_policy.get_or_insert(Policy::Missing);
         let others = ["run", "backup", "publish", "rule", "spread", "deployment", "timezone", "missed", "overlap"];
@@ -281,7 +283,7 @@ fn has_piped_input() -> bool {
 async fn await_start(client: &Client, id: u64) -> Result<(), Failure> {
     let mut told = String::new();
     loop {
-        client.pause(POLL).await;
+        client.pause(POLL_INTERVAL).await;
         let reply = client.get_task(By::Id(id)).await?;
         let mut task = reply.found.unwrap_or_default();
         match task.phase() {

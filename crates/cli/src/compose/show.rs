@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use cairn_drivers::source::build::Builder;
+use cairn_compose::Project;
+use cairn_compose::application::{Setting, select, services};
 use cairn_jobs::status::{self, health, phase_name, stopped_state};
 use cairn_model::error::Context as _;
 use cairn_model::ids::TaskId;
@@ -10,13 +11,13 @@ use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{GetJobReply, Task};
 use cairn_model::rules::route::options_of;
 use cairn_model::rules::task::{is_ended, name};
+use cairn_operate::compose::{Cluster, ONE_OFF_INFIX};
 use clap::Args;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::application::{Setting, select};
-use super::cluster::Cluster;
-use super::load::Project;
+use super::source::installed_builder;
+use crate::progress::Stderr;
 use crate::task::printer::{self, Printer, Selection};
 use crate::task::show::show_from;
 use crate::units::whole;
@@ -49,7 +50,7 @@ pub(crate) struct Ps {
 impl Ps {
     pub(super) async fn run(
         &self,
-        cluster: &Cluster,
+        cluster: &Cluster<'_>,
         project: Option<&Project>,
         format: Output,
     ) -> Result<(), Failure> {
@@ -60,7 +61,7 @@ impl Ps {
         let mut rows = Vec::new();
         for job in cluster.named(&self.names)? {
             let reply = client.get_job(&job).await?;
-            let own = job.split(super::one_off::INFIX).next().unwrap_or(&job);
+            let own = job.split(ONE_OFF_INFIX).next().unwrap_or(&job);
             let written = project.into_iter().flat_map(Project::services).find(|(it, _)| cluster.job_of(it) == own);
             let service = written.map_or(own.strip_prefix(&cluster.job_of("")).unwrap_or(own), |(name, _)| name);
             let mut tasks = reply.instances.clone();
@@ -151,7 +152,7 @@ pub(crate) struct Logs {
 }
 
 impl Logs {
-    pub(super) async fn run(&self, cluster: &Cluster) -> Result<i32, Failure> {
+    pub(super) async fn run(&self, cluster: &Cluster<'_>) -> Result<i32, Failure> {
         let client = &cluster.client;
         let tail = (self.tail != "all").then(|| whole::<usize>("number of lines", 0..=1_000_000)(&self.tail));
         let tail = tail.transpose().map_err(|why| Failure::usage(format!("--tail: {why}")))?;
@@ -209,13 +210,8 @@ pub(crate) struct Config {
 impl Config {
     pub(super) fn run(&self, mut project: Project, format: Output) -> Result<(), Failure> {
         project.activate(&self.names)?;
-        let all = super::services(&project, &mut Setting::default(), Builder::find(), false)?;
-        project
-            .variables
-            .unset
-            .take()
-            .iter()
-            .for_each(|name| tell!("warning: ${name}: not set, so an empty text is used"));
+        let all = services(&project, &mut Setting::default(), installed_builder(), &Stderr, false)?;
+        project.unset_variables().iter().for_each(|name| tell!("warning: ${name}: not set, so an empty text is used"));
         let services = select(&all, &self.names, false);
         let mut document = Value::from(project.document.clone());
         document["name"] = json!(project.docker_name);

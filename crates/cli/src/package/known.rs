@@ -5,6 +5,7 @@ use cairn_jobs::file::image::ImageFile;
 use cairn_jobs::status::newest;
 use cairn_model::proto::v1::{File, GetJobReply, Image, ImageConfig, JobSpec, JobStep, PulledImage};
 use cairn_model::rules::namespace;
+use cairn_operate::compose::pulled;
 use cairn_sdk::client::Client;
 
 use crate::Failure;
@@ -15,18 +16,6 @@ fn images(spec: &JobSpec) -> impl Iterator<Item = &Image> {
 
 fn config<'a>(spec: &'a JobSpec, digest: &str) -> Option<&'a ImageConfig> {
     spec.images.iter().find(|config| config.digest == digest)
-}
-
-/// An image of a job, with its configuration if the job has kept that.
-pub(crate) fn pulled(spec: &JobSpec, image: &Image) -> PulledImage {
-    let unknown = || ImageConfig { digest: image.digest.clone(), json: String::new() };
-    PulledImage {
-        name: image.name.clone(),
-        architecture: image.architecture.clone(),
-        config: Some(config(spec, &image.digest).cloned().unwrap_or_else(unknown)),
-        layers: image.layers.clone(),
-        ..PulledImage::default()
-    }
 }
 
 /// A digest proves nothing about a specification, so those of other teams are not believed.

@@ -24,7 +24,11 @@ pub async fn placement(client: &Client, spec: &JobSpec) -> Result<Option<PlanJob
 }
 
 /// Why the cluster would refuse a job, or could never run it.
-pub async fn objection(client: &Client, spec: &JobSpec, stored: &GetJobReply) -> Result<Option<String>, Failure> {
+pub(crate) async fn objection(
+    client: &Client,
+    spec: &JobSpec,
+    stored: &GetJobReply,
+) -> Result<Option<String>, Failure> {
     if let Err(reject) = check_change(&newest(stored), spec, stored.instances.iter().any(|task| !is_ended(task))) {
         return Ok(Some(reject.to_string()));
     }

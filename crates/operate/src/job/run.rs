@@ -13,7 +13,12 @@ use super::{Outcome, POLL_INTERVAL, find};
 use crate::Failure;
 
 /// Waits for a run, unless the cluster is held.
-pub async fn await_run(client: &Client, progress: &dyn Progress, job: &str, number: u64) -> Result<Outcome, Failure> {
+pub(crate) async fn await_run(
+    client: &Client,
+    progress: &dyn Progress,
+    job: &str,
+    number: u64,
+) -> Result<Outcome, Failure> {
     let (_, reply) = find(client, job).await?;
     if reply.is_held
         && let Some(run) = reply.runs.into_iter().find(|run| run.run == number)

@@ -45,7 +45,7 @@ pub async fn control(
 }
 
 /// Replaces all instances of a service, and waits for that.
-pub async fn restart(client: &Client, progress: &dyn Progress, name: &str) -> Result<Outcome, Failure> {
+pub(crate) async fn restart(client: &Client, progress: &dyn Progress, name: &str) -> Result<Outcome, Failure> {
     let after = rollout::newest_event(client, name).await?;
     let done = client.control_job(name, Verb::Restart).await?;
     rollout::follow(client, progress, name, (done.version, Goal::Restart), after).await

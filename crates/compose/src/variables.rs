@@ -3,15 +3,17 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::Checkout;
+
 /// A value after interpolation. A few lines that each repeat the one before could otherwise fill the memory.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 const NESTING_MAX: usize = 32;
 
 #[derive(Default)]
-pub(super) struct Variables {
-    pub(super) values: BTreeMap<String, String>,
+pub(crate) struct Variables {
+    pub(crate) values: BTreeMap<String, String>,
     /// Those that were used without a value or a default.
-    pub(super) unset: RefCell<BTreeSet<String>>,
+    pub(crate) unset: RefCell<BTreeSet<String>>,
 }
 
 /// Splits a text after the name at its start, which may be empty.
@@ -36,16 +38,11 @@ fn split_braced(text: &str) -> Option<(&str, &str)> {
 }
 
 impl Variables {
-    pub(super) fn of_process() -> Self {
-        let own = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        let mut values = BTreeMap::from_iter(own);
-        if let Ok(dir) = std::path::absolute(".") {
-            values.entry("PWD".into()).or_insert(dir.display().to_string());
-        }
-        Self { values, ..Self::default() }
+    pub(crate) fn of(checkout: &dyn Checkout) -> Self {
+        Self { values: checkout.variables(), ..Self::default() }
     }
 
-    pub(super) fn interpolate(&self, text: &str) -> Result<String, String> {
+    pub(crate) fn interpolate(&self, text: &str) -> Result<String, String> {
         self.expand(text, &BTreeMap::new())
     }
 
@@ -93,7 +90,7 @@ impl Variables {
     }
 
     /// Adds the variables of an environment file to `found`. An error quotes no line, which may hold a secret.
-    pub(super) fn read_file(
+    pub(crate) fn read_file(
         &self,
         whole: &str,
         is_raw: bool,

@@ -7,7 +7,7 @@ use cairn_model::limits::PORTS_MAX;
 use cairn_model::rules::network::container::GATEWAY;
 use serde_json::{Map, Value, json};
 
-use super::fields::{Fields, text_of};
+use crate::fields::{Fields, text_of};
 
 const ONE_NETWORK: &str = "all containers of a namespace share one network, and reach each other";
 
@@ -15,7 +15,7 @@ const HOST_NETWORK: &str = "the service reaches ports on 127.0.0.1 only of servi
     or in a namespace it cannot bind ports below 1024. A proxy needs only `ports`, or see docs/reference/routes.md";
 
 /// Takes the project's networks.
-pub(super) fn take_networks(top: &mut Fields<'_>) {
+pub(crate) fn take_networks(top: &mut Fields<'_>) {
     let networks = top.tables("networks");
     if networks.len() > 1 {
         top.warn("networks", format_args!("they do not separate services; {ONE_NETWORK}"));
@@ -30,7 +30,7 @@ pub(super) fn take_networks(top: &mut Fields<'_>) {
 }
 
 /// Takes the keys of a service's network. Returns the job's `network` and `ports`.
-pub(super) fn take(name: &str, service: &mut Fields<'_>) -> (Value, Value) {
+pub(crate) fn take(name: &str, service: &mut Fields<'_>) -> (Value, Value) {
     service.ignore("dns dns_opt dns_search domainname", "containers use the name servers of their worker");
     service.refuse("mac_address external_links", ONE_NETWORK);
     let mode = |it: &str| ["host", "bridge", "default", ""].contains(&it).then_some(it == "host");

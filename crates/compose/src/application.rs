@@ -2,39 +2,68 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_drivers::source::build::Builder;
+use cairn_jobs::progress::{Level, Progress};
+use cairn_jobs::warning;
+use cairn_model::error::Fault;
 use cairn_model::rules::job::check_name;
 use serde_json::Value;
 
-use super::fields::{Fields, Notes};
-use super::load::Project;
-use super::mounts::Declared;
-use super::network::take_networks;
-use super::service::Service;
-use super::volumes::Stored;
-use super::{binds, defaults, labels};
+use crate::fields::{Fields, Notes};
+use crate::images::Builder;
+use crate::load::Project;
+use crate::mounts::Declared;
+use crate::network::take_networks;
+use crate::service::Service;
+use crate::volumes::Stored;
+use crate::{binds, defaults, labels};
 
 /// What the meaning of a file depends on. The default is that of `convert`, which asks no cluster.
 #[derive(Default)]
-pub(super) struct Setting {
-    pub(super) has_docker_defaults: bool,
+pub struct Setting {
+    /// The project has chosen `--defaults docker`.
+    pub has_docker_defaults: bool,
     /// A release that ignored the key `restart` has brought the project up, or is still a member.
-    pub(super) ignores_restart: bool,
-    pub(super) has_proxy: bool,
-    pub(super) stored: Stored,
+    pub ignores_restart: bool,
+    /// The cluster's proxy is enabled.
+    pub has_proxy: bool,
+    /// Where the cluster has data.
+    pub stored: Stored,
     /// The namespace's jobs.
-    pub(super) jobs: BTreeMap<String, cairn_model::proto::v1::JobSpec>,
+    pub jobs: BTreeMap<String, cairn_model::proto::v1::JobSpec>,
 }
 
 impl Setting {
     /// Whether 0.4 has brought the project up, and its file is to mean what it meant then.
-    pub(super) fn is_as_released(&self) -> bool {
+    pub fn is_as_released(&self) -> bool {
         self.ignores_restart && !self.has_docker_defaults
     }
 }
 
-/// The services of the active profiles, each after its dependencies.
-pub(super) fn read(project: &Project, setting: &mut Setting, builder: Builder, notes: &Notes) -> Vec<Service> {
+/// The services of the active profiles, each after its dependencies. It reports everything that is wrong, and with `warns`
+/// what differs from Docker.
+pub fn services(
+    project: &Project,
+    setting: &mut Setting,
+    builder: Builder,
+    progress: &dyn Progress,
+    warns: bool,
+) -> Result<Vec<Service>, Fault> {
+    let notes = Notes::default();
+    let services = read(project, setting, builder, &notes);
+    if warns {
+        for (why, keys) in notes.warnings.take() {
+            warning!(progress, "{}: {why}", keys.join(", "));
+        }
+    }
+    let errors = notes.errors.take();
+    if errors.is_empty() {
+        return Ok(services);
+    }
+    errors.into_iter().for_each(|error| progress.report(Level::Error, error));
+    Err(Fault::new(format!("project {} is refused; nothing is changed", project.name)))
+}
+
+pub(crate) fn read(project: &Project, setting: &mut Setting, builder: Builder, notes: &Notes) -> Vec<Service> {
     let mut top = Fields::top(project.document.clone(), notes);
     top.take_set("version name");
     top.refuse("models", "a job has nothing like it");
@@ -130,7 +159,7 @@ fn sorted(mut left: Vec<Service>, top: &Fields<'_>) -> Vec<Service> {
 }
 
 /// The named services, and unless they are to run `alone` those that they need. No names stand for all.
-pub(super) fn select(all: &[Service], names: &[String], alone: bool) -> Vec<Service> {
+pub fn select(all: &[Service], names: &[String], alone: bool) -> Vec<Service> {
     let mut services = all.to_vec();
     if names.is_empty() {
         return services;

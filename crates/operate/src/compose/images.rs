@@ -1,54 +1,28 @@
 //! When a tag moves. The project's row is to a cluster what the local images are to Docker: it outlives `down`, and
 //! `pull` changes it without touching a job.
 
-use std::str::FromStr;
 use std::time::Duration;
 
-use cairn_drivers::source::build::BUILDERS;
+use cairn_compose::Service;
+use cairn_compose::images::{Policy, is_built};
 use cairn_jobs::file::image::ImageFile;
-use cairn_model::proto::v1::{JobSpec, PulledImage};
+use cairn_model::proto::v1::{Image, ImageConfig, JobSpec, PulledImage};
 use cairn_model::rules::route::options_of;
-use jiff::SpanRelativeTo;
 
 use super::cluster::Cluster;
-use super::service::Service;
-use crate::Failure;
-use crate::package::known;
-use cairn_operate::workstation::LocalJob;
+use crate::workstation::LocalJob;
+use crate::{Failure, Workstation};
 
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Policy {
-    Always,
-    Missing,
-    Never,
-    Every(Duration),
-}
-
-impl Policy {
-    pub(super) const EXPECTED: &str = "always, missing, never, build, daily, weekly or every_12h";
-}
-
-impl FromStr for Policy {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let period = match text {
-            "always" => return Ok(Self::Always),
-            "missing" | "if_not_present" | "refresh" | "build" | "" => return Ok(Self::Missing),
-            "never" => return Ok(Self::Never),
-            "daily" => "1d",
-            "weekly" => "1w",
-            _ => text.strip_prefix("every_").unwrap_or_default(),
-        };
-        let period = period.parse().and_then(|span: jiff::Span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
-        period.map(|period| Self::Every(period.unsigned_abs())).map_err(|_| format!("write {}", Self::EXPECTED))
+/// An image of a job, with its configuration if the job has kept that.
+pub fn pulled(spec: &JobSpec, image: &Image) -> PulledImage {
+    let unknown = || ImageConfig { digest: image.digest.clone(), json: String::new() };
+    PulledImage {
+        name: image.name.clone(),
+        architecture: image.architecture.clone(),
+        config: Some(spec.images.iter().find(|config| config.digest == image.digest).cloned().unwrap_or_else(unknown)),
+        layers: image.layers.clone(),
+        ..PulledImage::default()
     }
-}
-
-/// Whether a service's image is in a builder's store, where only the user moves a tag.
-pub(super) fn is_built(service: &Service) -> bool {
-    let name = service.keys["image"]["name"].as_str().unwrap_or_default();
-    BUILDERS.iter().any(|builder| name.starts_with(builder.transport))
 }
 
 fn digest(image: &PulledImage) -> &str {
@@ -56,13 +30,14 @@ fn digest(image: &PulledImage) -> &str {
 }
 
 fn of_job(spec: &JobSpec) -> Option<PulledImage> {
-    Some(known::pulled(spec, options_of(spec)?.image()?))
+    Some(pulled(spec, options_of(spec)?.image()?))
 }
 
-impl Cluster {
-    /// Pins a service's file, and notes its image in [`Cluster::row`]. Without a policy the tag is looked up each time.
+impl Cluster<'_> {
+    /// Pins a service's file, and notes its image in the project's row. Without a policy the tag is looked up each time.
     pub(super) async fn pin(
         &mut self,
+        workstation: &dyn Workstation,
         service: &Service,
         local: &mut LocalJob,
         policy: Option<Policy>,
@@ -70,11 +45,11 @@ impl Cluster {
         let about = |failure: Failure| failure.about(format_args!("service {}", service.name));
         let file = local.draft.packages.first_mut().and_then(|(_, package)| package.image.as_mut());
         let Some(file) = file.filter(|_| !is_built(service)) else {
-            return local.pin(&crate::workstation::ThisMachine::default(), Some(&self.client)).await.map_err(about);
+            return local.pin(workstation, Some(&self.client)).await.map_err(about);
         };
         let is_remembered = policy.is_some() || self.row.images.iter().any(|image| image.name == file.name);
         let job = self.job_of(&service.name);
-        let now_ms = cairn_sys::wall_ms();
+        let now_ms = self.client.io.clock.wall().0;
         let kept = self.known(&job, file).filter(|known| match policy {
             None | Some(Policy::Always) => false,
             Some(Policy::Missing | Policy::Never) => true,
@@ -89,7 +64,7 @@ impl Cluster {
         }
         file.kept.clone_from(&kept);
         file.is_remembered = is_remembered;
-        local.pin(&crate::workstation::ThisMachine::default(), Some(&self.client)).await.map_err(about)?;
+        local.pin(workstation, Some(&self.client)).await.map_err(about)?;
 
         let Some(image) = of_job(&local.draft.spec).filter(|_| is_remembered) else { return Ok(()) };
         let is_same_tag =

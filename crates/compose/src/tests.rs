@@ -1,15 +1,24 @@
-use cairn_model::proto::v1::JobSpec;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
+use cairn_jobs::file::{Detached, read_job};
+use cairn_jobs::progress::Silent;
+use cairn_model::proto::v1::JobSpec;
 use serde_json::json;
 
-use super::volumes::{Held, Stored, assign};
-use super::*;
+use crate::application::{self, Setting};
+use crate::checkout::MemoryCheckout;
+use crate::fields::Notes;
+use crate::images::BUILDERS;
+use crate::volumes::{self, Held, Stored, assign};
+use crate::{Project, Service, Source, binds, imports, job_file};
+
+const DIR: &str = "/project";
 
 /// A project of these files, of which those that end in `.yaml` are merged.
 struct Converted {
     services: Vec<Service>,
     notes: Notes,
-    dir: tempfile::TempDir,
 }
 
 fn convert(files: &[(&str, &str)]) -> Converted {
@@ -25,21 +34,24 @@ fn held(service: &str, directories: &str) -> Held {
     Held { owner: format!("my-shop-{service}/0"), used, is_own: true, ..Held::default() }
 }
 
+fn load(files: &[(&str, &str)]) -> Result<Project, cairn_model::error::Fault> {
+    let path = |name: &str| Path::new(DIR).join(name);
+    let merged: Vec<PathBuf> = files.iter().filter(|it| it.0.ends_with(".yaml")).map(|(name, _)| path(name)).collect();
+    let files = files.iter().map(|(name, text)| (path(name), text.to_string())).collect();
+    let source = Source { files: merged, project_name: Some("My_Shop".into()), ..Source::default() };
+    source.load(Rc::new(MemoryCheckout { files, ..MemoryCheckout::default() }))
+}
+
 fn convert_in(mut setting: Setting, files: &[(&str, &str)]) -> Converted {
-    let dir = tempfile::tempdir().unwrap();
-    cairn_sys::text::make_dir(&dir.path().join("sub")).unwrap();
-    files.iter().for_each(|(name, text)| cairn_sys::text::write_new(&dir.path().join(name), text, false).unwrap());
-    let paths = files.iter().filter(|it| it.0.ends_with(".yaml")).map(|(name, _)| dir.path().join(name)).collect();
-    let mut project =
-        Source { files: Files { paths }, project_name: Some("My_Shop".into()), ..Source::default() }.load().unwrap();
+    let mut project = load(files).unwrap();
     if setting.is_as_released() {
-        project.read_as_released(&[]).unwrap();
+        project.read_as_released(&Silent, &[]).unwrap();
     }
     let notes = Notes::default();
     let mut services = application::read(&project, &mut setting, BUILDERS[0], &notes);
     assign(&mut services, &setting.stored).unwrap();
-    volumes::pass_backups(&mut services).unwrap();
-    Converted { services, notes, dir }
+    volumes::pass_backups(&Silent, &mut services).unwrap();
+    Converted { services, notes }
 }
 
 impl Converted {
@@ -52,8 +64,8 @@ impl Converted {
     fn job(&self, name: &str) -> (toml::Table, JobSpec) {
         assert_eq!(self.notes.errors.take(), [""; 0]);
         let service = self.services.iter().find(|it| it.name == name).unwrap();
-        let text = job_file::text(service, "my-shop", self.dir.path(), &[("password".into(), "/key".into())].into());
-        (text.parse().unwrap(), parse(service, &text, self.dir.path()).unwrap().draft.spec)
+        let text = job_file::text(service, "my-shop", Path::new(DIR), &[("password".into(), "/key".into())].into());
+        (text.parse().unwrap(), read_job(&text, &Detached::default(), &[], None).unwrap().spec)
     }
 }
 
@@ -76,7 +88,7 @@ services:
 volumes: { my_data: }
 secrets: { password: { file: .env } }
 ";
-    let it = convert(&[("a.yaml", file), (".env", "\u{feff}SHOP_TAG=2\r\n"), ("web.env", "PORT=1\nTAG=$SHOP_TAG")]);
+    let it = convert(&[("a.yaml", file), (".env", "SHOP_TAG=2\n"), ("web.env", "PORT=1\nTAG=$SHOP_TAG")]);
     let expected = toml::toml! {
         name = "my-shop-web-1"
         project = "my-shop"
@@ -202,9 +214,7 @@ fn an_included_file_has_its_own_directory_and_variables() {
         it.keys("db", "/image/name /image/user /env/ONLY_INNER /env/MORE /artifacts/0/path /volumes/0"),
         json!(["db:1", "outer", "x", "x", "./sub/.env", "dir--sub-data"])
     );
-    let path = it.dir.path().join("cycle.yml");
-    cairn_sys::text::write_new(&path, "include: [cycle.yml]", false).unwrap();
-    let error = Source { files: Files { paths: vec![path] }, ..Source::default() }.load().err().unwrap();
+    let error = load(&[("cycle.yaml", "include: [cycle.yaml]")]).err().unwrap();
     assert!(error.to_string().contains("a cycle"));
 }
 
@@ -337,7 +347,7 @@ fn an_import_does_not_replace_the_volume_of_a_renamed_service() {
         convert(&[("a.yaml", "services: { new: { image: a, volumes: ['x:/x'] } }\nvolumes: { x: }")]).services;
     let mut plan = |owner: &str| {
         let stored = Stored { volumes: vec![held(owner, "x")], ..Stored::default() };
-        import::plan([("x".into(), "/dir".into())].into(), &mut services, &mut Setting { stored, ..docker() })
+        imports::plan([("x".into(), "/dir".into())].into(), &mut services, &mut Setting { stored, ..docker() })
     };
     assert!(plan("new").unwrap().contains_key("my-shop-new/0"));
     assert!(plan("old").unwrap_err().contains("cairn volume delete my-shop-old/0"));

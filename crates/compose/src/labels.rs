@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use cairn_model::rules::route::rule;
 use serde_json::{Value, json};
 
-use super::fields::Fields;
-use super::service::Service;
+use crate::fields::Fields;
+use crate::service::Service;
 
 const ENABLE: &str = "traefik.enable";
 const ROUTERS: &str = "traefik.http.routers.";
@@ -17,7 +17,7 @@ const SECURE: [&str; 3] = ["websecure", "web-secure", "https"];
 /// Middlewares that neither guard a site nor change its paths.
 const HARMLESS: [&str; 4] = ["redirectscheme", "compress", "headers", "retry"];
 
-pub(super) fn apply(services: &mut [Service], has_proxy: bool, top: &Fields<'_>) {
+pub(crate) fn apply(services: &mut [Service], has_proxy: bool, top: &Fields<'_>) {
     // A file that enables some services is written for a Traefik that exposes no others.
     let is_default = !services.iter().any(|service| service.labels.get(ENABLE).is_some_and(|it| is_true(it)));
     let mut guarded = BTreeSet::new();

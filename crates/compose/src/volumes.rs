@@ -5,30 +5,36 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_jobs::progress::Progress;
+use cairn_jobs::warning;
 use cairn_model::proto::v1::Volume;
 use cairn_model::rules::backup::job_of;
 use cairn_model::rules::namespace;
 
-use super::service::Service;
+use crate::service::Service;
 
 /// How the directory of an imported external volume begins. `down --volumes` keeps those.
-pub(super) const EXTERNAL: &str = "external--";
+pub const EXTERNAL: &str = "external--";
 
 /// A volume of the namespace that has data.
 #[derive(Clone, Default)]
-pub(super) struct Held {
-    pub(super) owner: String,
-    pub(super) home: u64,
-    pub(super) project: String,
+pub struct Held {
+    /// Its instance, without the namespace.
+    pub owner: String,
+    /// Its worker.
+    pub home: u64,
+    pub(crate) project: String,
     /// The directories that the project's tasks have mounted.
-    pub(super) used: Vec<String>,
-    pub(super) imported: Vec<String>,
+    pub(crate) used: Vec<String>,
+    /// The directories that an import has brought.
+    pub imported: Vec<String>,
     /// It is of the project at hand, or was imported for one of its services.
-    pub(super) is_own: bool,
+    pub is_own: bool,
 }
 
 impl Held {
-    pub(super) fn of(volume: &Volume, is_own: bool) -> Self {
+    /// Describes a volume of the cluster.
+    pub fn of(volume: &Volume, is_own: bool) -> Self {
         Self {
             owner: namespace::split(&volume.owner()).1.into(),
             home: volume.home,
@@ -39,26 +45,29 @@ impl Held {
         }
     }
 
-    pub(super) fn directories(&self) -> impl Iterator<Item = &String> {
+    /// All directories that it is known to have.
+    pub fn directories(&self) -> impl Iterator<Item = &String> {
         self.used.iter().chain(&self.imported)
     }
 }
 
 /// Where a cluster has data.
 #[derive(Default)]
-pub(super) struct Stored {
-    pub(super) volumes: Vec<Held>,
+pub struct Stored {
+    /// The namespace's volumes.
+    pub volumes: Vec<Held>,
     /// The directories of the project's external volumes, each with its owner if it exists.
-    pub(super) external: BTreeMap<String, Option<String>>,
+    pub external: BTreeMap<String, Option<String>>,
 }
 
 impl Stored {
-    pub(super) fn find(&self, owner: &str) -> Option<&Held> {
+    /// The volume of an instance.
+    pub fn find(&self, owner: &str) -> Option<&Held> {
         self.volumes.iter().find(|held| held.owner == owner)
     }
 
     /// Looks for an external volume: one that was imported under this name, or `PROJECT-VOLUME`. Returns its directory.
-    pub(super) fn link_external(&mut self, name: &str) -> String {
+    pub(crate) fn link_external(&mut self, name: &str) -> String {
         let imported = format!("{EXTERNAL}{name}");
         let found = self.volumes.iter().find_map(|held| {
             let is_meant = |it: &&String| **it == imported || !held.is_own && format!("{}-{it}", held.project) == name;
@@ -70,7 +79,7 @@ impl Stored {
     }
 
     /// The volumes that have a directory of the project. One in use hides those that were only imported.
-    pub(super) fn holders(&self, directory: &String) -> impl Iterator<Item = &Held> {
+    pub fn holders(&self, directory: &String) -> impl Iterator<Item = &Held> {
         let is_used = self.volumes.iter().any(|held| held.is_own && held.used.contains(directory));
         self.volumes.iter().filter(move |held| match self.external.get(directory) {
             Some(Some(owner)) => held.owner == *owner,
@@ -80,7 +89,7 @@ impl Stored {
 }
 
 /// The directories that must be on one worker, because services connect them.
-pub(super) fn groups(services: &[Service]) -> Vec<BTreeSet<String>> {
+pub fn groups(services: &[Service]) -> Vec<BTreeSet<String>> {
     let mut groups = Vec::<BTreeSet<String>>::new();
     for service in services {
         let own: BTreeSet<String> = service.volumes().cloned().collect();
@@ -92,7 +101,7 @@ pub(super) fn groups(services: &[Service]) -> Vec<BTreeSet<String>> {
 }
 
 /// Fills in [`Service::owners`].
-pub(super) fn assign(services: &mut [Service], stored: &Stored) -> Result<(), String> {
+pub fn assign(services: &mut [Service], stored: &Stored) -> Result<(), String> {
     let mut owners = BTreeMap::new();
     for group in groups(services) {
         for directory in &group {
@@ -146,16 +155,16 @@ fn owner_of_new(
 }
 
 /// Whether a service needs something that only some workers have.
-pub(super) fn is_bound(service: &Service, stored: &Stored) -> bool {
+pub fn is_bound(service: &Service, stored: &Stored) -> bool {
     service.has_host_path() || service.volumes().any(|name| stored.external.contains_key(name))
 }
 
 /// Refuses a service that would wait for ever for its volumes.
-pub(super) fn check(service: &Service, stored: &Stored) -> Result<(), String> {
+pub fn check(service: &Service, stored: &Stored) -> Result<(), String> {
     for (directory, origin) in service.origins() {
         if stored.external.contains_key(directory)
             && stored.holders(directory).next().is_none()
-            && let super::mounts::Origin::Named { key, docker_name } = origin
+            && let crate::mounts::Origin::Named { key, docker_name } = origin
         {
             return Err(format!(
                 "there is no external volume {docker_name}. Name another project's as PROJECT_VOLUME, or create it from a \
@@ -176,7 +185,7 @@ pub(super) fn check(service: &Service, stored: &Stored) -> Result<(), String> {
 }
 
 /// Warns of imported data that no service has ever mounted, and none will.
-pub(super) fn warn_of_unused(project: &str, services: &[Service], stored: &Stored) {
+pub fn warn_of_unused(progress: &dyn Progress, project: &str, services: &[Service], stored: &Stored) {
     // A service may have been renamed since its import.
     let may_be_own =
         |held: &&Held| held.is_own || held.project.is_empty() && held.owner.starts_with(&format!("{project}-"));
@@ -185,8 +194,9 @@ pub(super) fn warn_of_unused(project: &str, services: &[Service], stored: &Store
         let unused = held.imported.iter().filter(|name| !held.used.contains(name) && !is_mounted(name));
         let names = Vec::from_iter(unused.map(String::as_str)).join(", ");
         if !names.is_empty() {
-            tell!(
-                "warning: no service uses the imported {names} in the volume of {}; see: cairn compose import --help",
+            warning!(
+                progress,
+                "no service uses the imported {names} in the volume of {}; see: cairn compose import --help",
                 held.owner
             );
         }
@@ -194,7 +204,7 @@ pub(super) fn warn_of_unused(project: &str, services: &[Service], stored: &Store
 }
 
 /// Gives a service's `backup` to the owners of its volumes, because a job backs up only its own.
-pub(super) fn pass_backups(services: &mut [Service]) -> Result<(), String> {
+pub fn pass_backups(progress: &dyn Progress, services: &mut [Service]) -> Result<(), String> {
     let policies = Vec::from_iter(services.iter().map(|service| service.extension.get("backup").cloned()));
     for (at, policy) in policies.iter().enumerate() {
         let Some(policy) = policy else { continue };
@@ -209,14 +219,15 @@ pub(super) fn pass_backups(services: &mut [Service]) -> Result<(), String> {
                 it.job == other && !it.runs_once && it.owners.values().any(|owner| job_of(owner) == other)
             };
             let Some(owner) = services.iter_mut().find(can_back_up) else {
-                tell!(
-                    "warning: the backups of {name} lack what it has in the volume of {other}, which is no running service here"
+                warning!(
+                    progress,
+                    "the backups of {name} lack what it has in the volume of {other}, which is no running service here"
                 );
                 continue;
             };
             is_applied = true;
             if owner.extension.entry("backup").or_insert(policy.clone()) != policy {
-                tell!("warning: {name} uses a volume of {}, for which that service's backup counts", owner.name);
+                warning!(progress, "{name} uses a volume of {}, for which that service's backup counts", owner.name);
             }
             let owner = owner.name.clone();
             services[at].backed_up_by.push(owner);

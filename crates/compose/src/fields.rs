@@ -8,21 +8,21 @@ use serde_json::{Map, Value};
 
 /// All that is wrong with a project, or differs from Docker.
 #[derive(Default)]
-pub(super) struct Notes {
-    pub(super) errors: RefCell<Vec<String>>,
+pub(crate) struct Notes {
+    pub(crate) errors: RefCell<Vec<String>>,
     /// The keys to which each warning applies.
-    pub(super) warnings: RefCell<BTreeMap<String, Vec<String>>>,
+    pub(crate) warnings: RefCell<BTreeMap<String, Vec<String>>>,
 }
 
 /// A mapping. When it is dropped, the keys that are left become errors.
-pub(super) struct Fields<'a> {
+pub(crate) struct Fields<'a> {
     path: String,
     map: Map<String, Value>,
     notes: &'a Notes,
 }
 
 /// A scalar as text.
-pub(super) fn text_of(value: &Value) -> Option<String> {
+pub(crate) fn text_of(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(number) if number.is_f64() => number.as_f64().map(|it| it.to_string()),
@@ -32,28 +32,28 @@ pub(super) fn text_of(value: &Value) -> Option<String> {
 }
 
 impl<'a> Fields<'a> {
-    pub(super) fn top(map: Map<String, Value>, notes: &'a Notes) -> Self {
+    pub(crate) fn top(map: Map<String, Value>, notes: &'a Notes) -> Self {
         Self { path: String::new(), map, notes }
     }
 
-    pub(super) fn error(&self, key: &str, why: impl Display) {
+    pub(crate) fn error(&self, key: &str, why: impl Display) {
         self.notes.errors.borrow_mut().push(format!("{}{key}: {why}", self.path));
     }
 
-    pub(super) fn warn(&self, key: &str, why: impl Display) {
+    pub(crate) fn warn(&self, key: &str, why: impl Display) {
         self.notes.warnings.borrow_mut().entry(why.to_string()).or_default().push(format!("{}{key}", self.path));
     }
 
-    pub(super) fn take(&mut self, key: &str) -> Option<Value> {
+    pub(crate) fn take(&mut self, key: &str) -> Option<Value> {
         self.map.remove(key).filter(|value| !value.is_null())
     }
 
-    pub(super) fn take_all(&mut self) -> Map<String, Value> {
+    pub(crate) fn take_all(&mut self) -> Map<String, Value> {
         std::mem::take(&mut self.map)
     }
 
     /// Takes a scalar. `expected` says what `parse` accepts.
-    pub(super) fn parsed<T>(&mut self, key: &str, expected: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
+    pub(crate) fn parsed<T>(&mut self, key: &str, expected: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
         let value = self.take(key)?;
         let parsed = text_of(&value).and_then(|text| parse(&text));
         if parsed.is_none() {
@@ -62,15 +62,15 @@ impl<'a> Fields<'a> {
         parsed
     }
 
-    pub(super) fn text(&mut self, key: &str) -> Option<String> {
+    pub(crate) fn text(&mut self, key: &str) -> Option<String> {
         self.parsed(key, "a text", |text| Some(text.to_owned())).filter(|text| !text.is_empty())
     }
 
-    pub(super) fn number(&mut self, key: &str) -> Option<u32> {
+    pub(crate) fn number(&mut self, key: &str) -> Option<u32> {
         self.parsed(key, "a whole number", |text| text.parse().ok())
     }
 
-    pub(super) fn flag(&mut self, key: &str) -> Option<bool> {
+    pub(crate) fn flag(&mut self, key: &str) -> Option<bool> {
         self.parsed(key, "true or false", |text| match &*text.to_ascii_lowercase() {
             "true" | "yes" | "on" | "y" => Some(true),
             "false" | "no" | "off" | "n" => Some(false),
@@ -79,14 +79,14 @@ impl<'a> Fields<'a> {
     }
 
     /// Takes a list. Anything else counts as a list of one.
-    pub(super) fn list(&mut self, key: &str) -> Vec<Value> {
+    pub(crate) fn list(&mut self, key: &str) -> Vec<Value> {
         match self.take(key) {
             Some(Value::Array(items)) => items,
             other => Vec::from_iter(other),
         }
     }
 
-    pub(super) fn texts(&mut self, key: &str) -> Vec<String> {
+    pub(crate) fn texts(&mut self, key: &str) -> Vec<String> {
         let texts: Option<_> = self.list(key).iter().map(text_of).collect();
         if texts.is_none() {
             self.error(key, "write a list of texts; one with a colon and a space needs quotes");
@@ -94,34 +94,34 @@ impl<'a> Fields<'a> {
         texts.unwrap_or_default()
     }
 
-    pub(super) fn is_text(&self, key: &str) -> bool {
+    pub(crate) fn is_text(&self, key: &str) -> bool {
         self.map.get(key).is_some_and(Value::is_string)
     }
 
-    pub(super) fn is_table(&self, key: &str) -> bool {
+    pub(crate) fn is_table(&self, key: &str) -> bool {
         self.map.get(key).is_some_and(Value::is_object)
     }
 
     /// Whether a key has a value. One without is taken.
-    pub(super) fn has(&mut self, key: &str) -> bool {
+    pub(crate) fn has(&mut self, key: &str) -> bool {
         self.map.retain(|other, value| other != key || !value.is_null());
         self.map.contains_key(key)
     }
 
     /// Takes a mapping, which may be absent.
-    pub(super) fn table(&mut self, key: &str) -> Self {
+    pub(crate) fn table(&mut self, key: &str) -> Self {
         let value = self.take(key).unwrap_or_default();
         self.child(key, value)
     }
 
     /// Takes a mapping of names to mappings.
-    pub(super) fn tables(&mut self, key: &str) -> Vec<(String, Self)> {
+    pub(crate) fn tables(&mut self, key: &str) -> Vec<(String, Self)> {
         let mut all = self.table(key);
         all.take_all().into_iter().map(|(name, value)| (name.clone(), all.child(&name, value))).collect()
     }
 
     /// Takes a list of mappings. `expand` gives the mapping that a text stands for.
-    pub(super) fn entries(&mut self, key: &str, expand: impl Fn(&str) -> Value) -> Vec<Self> {
+    pub(crate) fn entries(&mut self, key: &str, expand: impl Fn(&str) -> Value) -> Vec<Self> {
         let items = self.list(key).into_iter().map(|item| text_of(&item).map_or(item, |text| expand(&text)));
         items.enumerate().map(|(at, item)| self.child(&format!("{key}[{at}]"), item)).collect()
     }
@@ -135,18 +135,18 @@ impl<'a> Fields<'a> {
     }
 
     /// Takes these keys, and returns those that ask for anything.
-    pub(super) fn take_set<'k>(&mut self, keys: &'k str) -> Vec<&'k str> {
+    pub(crate) fn take_set<'k>(&mut self, keys: &'k str) -> Vec<&'k str> {
         let is_set = |it: Value| !["false", "\"false\"", "\"\"", "[]", "{}"].contains(&&*it.to_string());
         keys.split_whitespace().filter(|key| self.take(key).is_some_and(is_set)).collect()
     }
 
     /// Takes keys without which the application most likely works.
-    pub(super) fn ignore(&mut self, keys: &str, why: &str) {
+    pub(crate) fn ignore(&mut self, keys: &str, why: &str) {
         self.take_set(keys).into_iter().for_each(|key| self.warn(key, format_args!("ignored; {why}")));
     }
 
     /// Takes keys without which it would fail, or be less safe than its file says.
-    pub(super) fn refuse(&mut self, keys: &str, why: &str) {
+    pub(crate) fn refuse(&mut self, keys: &str, why: &str) {
         self.take_set(keys).into_iter().for_each(|key| self.error(key, format_args!("not supported; {why}")));
     }
 }

@@ -1,28 +1,21 @@
 //! Where Docker's defaults differ from those of a job: the keys that `--defaults docker` adds, and the warnings without it.
 
+use cairn_jobs::progress::Progress;
+use cairn_jobs::warning;
 use cairn_model::proto::v1::JobSpec;
 use cairn_model::rules::route::options_of;
 use cairn_model::rules::service::is_alike;
-use clap::ValueEnum;
 use serde_json::{Value, json};
 
-use super::application::Setting;
-use super::fields::Fields;
-use super::images::Policy;
-use super::mounts::Mounted;
-use super::service::Service;
+use crate::application::Setting;
+use crate::fields::Fields;
+use crate::images::Policy;
+use crate::mounts::Mounted;
+use crate::service::Service;
 
 const REMEDY: &str = "--defaults docker changes that";
 
-#[derive(Clone, Copy, PartialEq, ValueEnum)]
-pub(crate) enum Defaults {
-    /// Written directories become volumes, services can finish, tags move on request, and a failed update with a volume halts
-    Docker,
-    /// Those of job files
-    Cairn,
-}
-
-pub(super) fn apply(services: &mut [Service], setting: &Setting, top: &Fields<'_>) {
+pub(crate) fn apply(services: &mut [Service], setting: &Setting, top: &Fields<'_>) {
     if !setting.has_docker_defaults {
         warn_of_names(services, top);
     }
@@ -142,24 +135,25 @@ fn warn_of_names(services: &[Service], top: &Fields<'_>) {
 }
 
 /// Warns of what the update from `before` to `spec` does otherwise than under Docker.
-pub(super) fn warn_of_update(service: &Service, before: &JobSpec, spec: &JobSpec, may_pull: bool) {
+pub fn warn_of_update(progress: &dyn Progress, service: &Service, before: &JobSpec, spec: &JobSpec, may_pull: bool) {
     let name = &service.name;
     if let [Some(old), Some(new)] = [before, spec].map(|it| options_of(it)?.image())
         && old.name == new.name
         && old.digest != new.digest
         && !may_pull
     {
-        tell!("warning: {name} is upgraded, because the tag {} has moved; {REMEDY}", new.name);
+        warning!(progress, "{name} is upgraded, because the tag {} has moved; {REMEDY}", new.name);
     }
     if before.service.is_none() || spec.service.is_none() || is_alike(before, spec) {
         return;
     }
     if overlaps(service) {
-        tell!("warning: the old and the new {name} run side by side for a while; {REMEDY}");
+        warning!(progress, "the old and the new {name} run side by side for a while; {REMEDY}");
     }
     if has_data(service) && update_key(service, "rollback").is_null() {
-        tell!(
-            "warning: if the new {name} is not healthy in time, it is stopped, and the old one starts on its data; {REMEDY}"
+        warning!(
+            progress,
+            "if the new {name} is not healthy in time, it is stopped, and the old one starts on its data; {REMEDY}"
         );
     }
 }

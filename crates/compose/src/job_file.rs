@@ -6,16 +6,17 @@ use std::path::Path;
 use cairn_jobs::file::vars::escape;
 use serde_json::{Value, json};
 
-use super::load::{label, relative};
-use super::mounts::{Mounted, Text};
-use super::service::Service;
+use crate::load::{label, relative};
+use crate::mounts::{Mounted, Text};
+use crate::service::Service;
 
 /// These keys come first, in this order.
 const FIRST: [&str; 5] = ["name", "project", "run", "count", "command"];
-pub(super) const OF_SERVICES: [&str; 7] = ["count", "update", "exclusive", "health", "ports", "restart", "route"];
+/// The keys that a job which runs once cannot have.
+pub const OF_SERVICES: [&str; 7] = ["count", "update", "exclusive", "health", "ports", "restart", "route"];
 
 /// The text of a file in `dir`. `secrets` has the key or the sealed secret that holds each secret.
-pub(super) fn text(service: &Service, project: &str, dir: &Path, secrets: &BTreeMap<String, String>) -> String {
+pub fn text(service: &Service, project: &str, dir: &Path, secrets: &BTreeMap<String, String>) -> String {
     let mut keys = service.keys.clone();
     keys["name"] = json!(service.job);
     keys["project"] = json!(project);
@@ -48,9 +49,10 @@ fn add_mounts(keys: &mut Value, service: &Service, dir: &Path, secrets: &BTreeMa
             Mounted::Volume { name, is_read_only, .. } | Mounted::Host { path: name, is_read_only } => {
                 (name.clone(), *is_read_only)
             }
-            Mounted::Shipped(local) | Mounted::Local { path: local, .. } => {
+            Mounted::Shipped { path: local, .. } | Mounted::Local { path: local, .. } => {
+                let is_file = matches!(mounted, Mounted::Shipped { is_file: true, .. });
                 let path = relative(local, dir).display().to_string();
-                artifacts.push(json!({ "name": file, "path": path, "unpack": local.is_file().then_some(false) }));
+                artifacts.push(json!({ "name": file, "path": path, "unpack": is_file.then_some(false) }));
                 (file, true)
             }
             Mounted::File { text, owner, mode } => {

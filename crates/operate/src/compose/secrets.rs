@@ -1,62 +1,25 @@
-//! Keeps a project's secrets in keys, or in sealed secrets. Each value has a place of its own, so a changed secret is an
-//! update that can be rolled back.
-//!
-//! | place | name |
-//! |---|---|
-//! | a key | `/secrets/compose/NAMESPACE/PROJECT/SECRET/NUMBER` |
-//! | a sealed secret | `compose.PROJECT.SECRET.NUMBER` |
+//! Stores a project's secrets in their [places](cairn_compose::secrets), and deletes the values that nothing reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use cairn_compose::Service;
+use cairn_compose::mounts::Text;
+use cairn_compose::secrets::{Prefixes, is_key, texts};
+use cairn_jobs::progress::Progress;
+use cairn_jobs::warning;
 use cairn_model::error::{AuthReject, Reject};
 use cairn_model::ids::Revision;
 use cairn_model::rules::namespace;
 use cairn_sdk::client::{Client, ClientError};
 
-use super::mounts::{Mounted, Text};
-use super::service::Service;
 use crate::Failure;
 
 const SEAL: &str = "`x-cairn-seal-secrets: true`";
 
-/// How the places of a project's secrets begin.
+/// The places of a project's secrets, old and new.
 #[derive(Default)]
-pub(super) struct Prefixes {
-    keys: String,
-    sealed: String,
-}
-
-impl Prefixes {
-    pub(super) fn new(namespace: &str, project: &str) -> Self {
-        Self { keys: format!("/secrets/compose/{namespace}/{project}/"), sealed: format!("compose.{project}.") }
-    }
-
-    /// For each secret that services use: its place without the number, and its value.
-    pub(super) fn used<'a>(&self, services: &'a [Service]) -> BTreeMap<&'a String, (String, &'a Bytes)> {
-        let mut used = BTreeMap::new();
-        for text in texts(services) {
-            if let Text::Secret { name, value, is_sealed } = text {
-                let start =
-                    if *is_sealed { format!("{}{name}.", self.sealed) } else { format!("{}{name}/", self.keys) };
-                used.insert(name, (start, value));
-            }
-        }
-        used
-    }
-}
-
-pub(super) fn is_key(place: &str) -> bool {
-    place.starts_with('/')
-}
-
-fn texts(services: &[Service]) -> impl Iterator<Item = &Text> {
-    let mounts = services.iter().flat_map(|service| service.mounts.values());
-    mounts.filter_map(|mounted| if let Mounted::File { text, .. } = mounted { Some(text) } else { None })
-}
-
-#[derive(Default)]
-pub(super) struct Secrets {
+pub struct Secrets {
     prefixes: Prefixes,
     /// The place of each secret.
     pub(super) places: BTreeMap<String, String>,
@@ -118,10 +81,11 @@ impl Secrets {
         }
     }
 
-    pub(super) async fn store(&self, client: &Client) -> Result<(), Failure> {
+    pub(super) async fn store(&self, client: &Client, progress: &dyn Progress) -> Result<(), Failure> {
         if self.new.keys().any(|place| is_key(place)) {
-            tell!(
-                "warning: the servers store the project's secrets as plain text; to seal them, write {SEAL} at the top"
+            warning!(
+                progress,
+                "the servers store the project's secrets as plain text; to seal them, write {SEAL} at the top"
             );
         }
         for (place, value) in &self.new {

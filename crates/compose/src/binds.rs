@@ -9,20 +9,20 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use cairn_drivers::source::has_contents;
 use cairn_model::rules::route::options_of;
 
-use super::application::Setting;
-use super::fields::Fields;
-use super::load::{Project, label, relative, short_hash};
-use super::mounts::{Mounted, Origin};
-use super::service::Service;
+use crate::application::Setting;
+use crate::checkout::Entry;
+use crate::fields::Fields;
+use crate::load::{Project, label, relative, short_hash};
+use crate::mounts::{Mounted, Origin};
+use crate::service::Service;
 
 /// How the directories of such paths begin. Docker's `down --volumes` never deletes a path's files, so these are kept, too.
-pub(super) const BOUND: &str = "dir--";
+pub const BOUND: &str = "dir--";
 
 /// The volume's directory for a path such as `./data`. Data is found by this name, so it is a stored format.
-pub(super) fn directory_name(written: &str) -> String {
+pub(crate) fn directory_name(written: &str) -> String {
     let path = written.strip_prefix("./").unwrap_or(written);
     let is_plain = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || it == '/';
     if (1..=48).contains(&path.len()) && path.chars().all(is_plain) {
@@ -31,13 +31,14 @@ pub(super) fn directory_name(written: &str) -> String {
     format!("{BOUND}{:.48}--{}", label(path), short_hash(path))
 }
 
-pub(super) fn resolve(
+pub(crate) fn resolve(
     services: &mut [Service],
     inactive: &[Service],
     project: &Project,
     setting: &Setting,
     top: &Fields<'_>,
 ) {
+    let checkout = &*project.checkout;
     let shown = |path: &Path| relative(path, &project.dir).display().to_string();
     let is_stored = |path: &Path| setting.stored.holders(&directory_name(&shown(path))).next().is_some();
     let mut written = BTreeSet::<PathBuf>::new();
@@ -47,7 +48,7 @@ pub(super) fn resolve(
         for mounted in service.mounts.values() {
             // The copy would be on one worker only.
             if let Mounted::Local { path, is_read_only: false } = mounted
-                && !(service.is_global() && has_contents(path))
+                && !(service.is_global() && checkout.has_contents(path))
                 && (at < services.len() || setting.has_docker_defaults || is_stored(path))
             {
                 written.insert(path.clone());
@@ -55,8 +56,8 @@ pub(super) fn resolve(
         }
     }
     let is_volume = |path: &Path| {
-        if has_contents(path) {
-            !path.is_file() && written.contains(path) && (is_stored(path) || setting.has_docker_defaults)
+        if checkout.has_contents(path) {
+            !checkout.is_file(path) && written.contains(path) && (is_stored(path) || setting.has_docker_defaults)
         } else {
             is_stored(path) || written.contains(path)
         }
@@ -70,19 +71,20 @@ pub(super) fn resolve(
             let shown = shown(&path);
             let name = directory_name(&shown);
             let is_stored = is_stored(&path);
-            let is_filled = has_contents(&path);
+            let is_filled = checkout.has_contents(&path);
             let warn = |why: &str| top.warn(&format!("{shown} of {}", service.name), why);
 
-            let can_ship = is_filled || is_read_only && path.is_dir();
+            let can_ship = is_filled || is_read_only && checkout.is_dir(&path);
             if !can_ship && !is_stored {
-                if path.is_symlink() && !path.exists() {
+                if checkout.entry(&path) == Entry::BrokenLink {
                     top.error(&key, format_args!("{shown} is a link to something that is missing"));
                 } else if was_shipped(setting, &service.job, target) {
                     top.error(
                         &key,
                         format_args!("{shown} is missing or empty, and the service has had files from there"),
                     );
-                } else if !path.is_dir() && is_named_like_file(&path) && is_named_like_file(Path::new(target)) {
+                } else if !checkout.is_dir(&path) && is_named_like_file(&path) && is_named_like_file(Path::new(target))
+                {
                     top.error(&key, format_args!("{shown} is missing; create the file, or a directory of that name"));
                 }
             }
@@ -100,17 +102,17 @@ pub(super) fn resolve(
                     );
                 }
                 Mounted::Volume { name, is_read_only, origin: Origin::Directory(path) }
-            } else if is_filled || path.exists() {
+            } else if is_filled || checkout.exists(&path) {
                 if is_stored {
                     warn("no service writes this, so these files are shipped in place of the volume that it has been");
-                } else if !is_read_only && path.is_dir() && !setting.has_docker_defaults {
+                } else if !is_read_only && checkout.is_dir(&path) && !setting.has_docker_defaults {
                     warn(
                         "shipped as a read-only copy, so writes fail; add :ro, or make it a volume with --defaults docker",
                     );
                 } else if !is_read_only {
                     warn("shipped as a read-only copy; add :ro, or keep it in a volume if it is written");
                 }
-                Mounted::Shipped(path)
+                Mounted::Shipped { is_file: checkout.is_file(&path), path }
             } else {
                 warn("missing, so the container gets an empty directory");
                 Mounted::Tmpfs(String::new())

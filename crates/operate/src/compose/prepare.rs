@@ -2,8 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_drivers::source::build::Builder;
+use cairn_compose::application::{self, Setting};
+use cairn_compose::images::{self, Builder, Policy};
+use cairn_compose::imports::{self, Directories};
+use cairn_compose::{Project, Service, defaults, job_file, volumes};
 use cairn_jobs::change::keep_count;
+use cairn_jobs::note;
+use cairn_jobs::status::newest;
 use cairn_model::error::Context as _;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::exit::Reason;
@@ -13,56 +18,90 @@ use cairn_model::rules::route::options_of;
 use cairn_model::rules::volume::sharing;
 use cairn_sdk::client::Client;
 
-use super::application::Setting;
-use super::cluster::{Cluster, POLL};
-use super::images::{self, Policy};
-use super::import::{self, Directories};
-use super::load::Project;
 use super::secrets::Secrets;
-use super::service::Service;
-use super::{defaults, job_file, parse, volumes};
-use crate::Failure;
-use crate::progress::Stderr;
+use super::{Cluster, parse};
+use crate::job::POLL_INTERVAL;
+use crate::{Failure, Workstation};
 
 /// How many polls the creation of a volume may take, with the download of its image: ten minutes.
 const CREATION_POLLS: u32 = 3_000;
 
-pub(super) struct Preparation<'a> {
-    pub(super) project: &'a Project,
-    pub(super) cluster: Cluster,
+/// What `up` and `run` are asked alike.
+pub struct Choices<'a> {
+    /// The services that the command names; none stands for all.
+    pub services: &'a [String],
+    /// `--defaults`, if it is given.
+    pub has_docker_defaults: Option<bool>,
+    /// The program that builds images.
+    pub builder: Builder,
+    /// Otherwise the images of the last build are used.
+    pub builds: bool,
+    /// It overrides the services' own.
+    pub pull: Option<Policy>,
+    /// Removes the project's jobs that have no service in the file.
+    pub removes_orphans: bool,
+    /// Counts that override the file's.
+    pub scale: &'a [(String, u32)],
+    /// Reports what the file means otherwise than under Docker.
+    pub warns: bool,
+}
+
+/// A project's files, and what the cluster has of it.
+pub struct Preparation<'a> {
+    pub(super) workstation: &'a dyn Workstation,
+    pub(super) project: Project,
+    /// What the cluster has.
+    pub cluster: Cluster<'a>,
     pub(super) setting: Setting,
     /// The services of all active profiles.
-    pub(super) all: Vec<Service>,
+    pub all: Vec<Service>,
     /// `None` if nothing is to be built.
-    pub(super) builder: Option<Builder>,
-    /// It overrides the services' own.
-    pub(super) pull: Option<Policy>,
+    builder: Option<Builder>,
+    pull: Option<Policy>,
     pub(super) removes_orphans: bool,
 }
 
-impl Preparation<'_> {
+impl<'a> Preparation<'a> {
+    /// Reads the services of a project whose named services are [activated](Project::activate).
+    pub async fn new(
+        mut cluster: Cluster<'a>,
+        workstation: &'a dyn Workstation,
+        mut project: Project,
+        choices: &Choices<'_>,
+    ) -> Result<Self, Failure> {
+        let Choices { services, has_docker_defaults, builder, builds, pull, removes_orphans, scale, warns } = *choices;
+        let mut setting = cluster.setting(&project, has_docker_defaults).await?;
+        if setting.is_as_released() {
+            project.read_as_released(cluster.progress, services)?;
+        }
+        scale.iter().try_for_each(|(name, count)| project.scale(name, *count))?;
+        let all = application::services(&project, &mut setting, builder, cluster.progress, warns)?;
+        let builder = builds.then_some(builder);
+        Ok(Self { workstation, project, cluster, setting, all, builder, pull, removes_orphans })
+    }
+
     /// Assigns all volumes, and returns the imports that those of `chosen` need.
-    pub(super) fn plan_volumes(&mut self, chosen: &[Service]) -> Result<BTreeMap<String, Directories>, Failure> {
+    pub fn plan_volumes(&mut self, chosen: &[Service]) -> Result<BTreeMap<String, Directories>, Failure> {
         // The directories of a group are copied together, so that they get one volume.
-        let mut filled = import::filled(&self.all, &self.setting.stored);
+        let mut filled = imports::filled(&*self.project.checkout, &self.all, &self.setting.stored);
         for group in volumes::groups(&self.all) {
             if !chosen.iter().flat_map(Service::volumes).any(|name| group.contains(name)) {
                 filled.retain(|name, _| !group.contains(name));
             }
         }
-        let imports = import::plan(filled, &mut self.all, &mut self.setting).map_err(Failure::Refused)?;
-        volumes::pass_backups(&mut self.all).map_err(Failure::Refused)?;
+        let imports = imports::plan(filled, &mut self.all, &mut self.setting).map_err(Failure::Refused)?;
+        volumes::pass_backups(self.cluster.progress, &mut self.all).map_err(Failure::Refused)?;
         Ok(imports)
     }
 
     /// Returns the jobs of some services, ready to be put.
-    pub(super) async fn prepare(
+    pub async fn prepare(
         &mut self,
         services: &[Service],
         imports: &BTreeMap<String, Directories>,
     ) -> Result<(Vec<JobSpec>, Secrets), Failure> {
-        let client = &self.cluster.client.clone();
-        let orphans = self.cluster.orphans(self.project);
+        let (client, progress) = (&self.cluster.client.clone(), self.cluster.progress);
+        let orphans = self.cluster.orphans(&self.project);
         let early = self.early_volumes(services)?;
         for service in services {
             let checked = volumes::check(service, &self.setting.stored).and(self.check_neighbours(service, &orphans));
@@ -73,16 +112,31 @@ impl Preparation<'_> {
         let specs = self.specify(services, &secrets, removed).await?;
 
         // An interrupted copy must not leave the next up with other defaults.
-        self.cluster.remember(self.project).await?;
+        self.cluster.remember(&self.project).await?;
         for (owner, directories) in imports {
-            let worker = match import::linked_home(directories, &self.all, &self.setting.stored) {
+            let worker = match imports::linked_home(directories, &self.all, &self.setting.stored) {
                 None => best_worker(client, owner, &specs).await?,
                 linked => linked,
             };
-            let sent = import::send(&self.cluster, owner, directories, (worker, false), &mut self.setting.stored).await;
-            sent.inspect_err(|_| tell!("a copy needs the role root, and sudo -E for files that you cannot read; a directory that the service only reads needs :ro instead"))?;
+            for path in directories.values() {
+                note!(progress, "copying {} into the volume of {owner}", path.display());
+            }
+            let sent = self.workstation.import(client, &client.qualified(owner), directories, worker).await;
+            let home = sent.inspect_err(|_| {
+                note!(
+                    progress,
+                    "a copy needs the role root, and sudo -E for files that you cannot read; a directory that the service only \
+                     reads needs :ro instead"
+                );
+            })?;
+            self.setting
+                .stored
+                .volumes
+                .iter_mut()
+                .filter(|held| held.owner == *owner)
+                .for_each(|held| held.home = home);
         }
-        secrets.store(client).await?;
+        secrets.store(client, progress).await?;
         self.cluster.remove(removed).await?;
         for (owner, at) in early {
             create_volume(&self.cluster, job_of(&owner), &specs[at]).await?;
@@ -97,15 +151,17 @@ impl Preparation<'_> {
         secrets: &Secrets,
         removed: &[String],
     ) -> Result<Vec<JobSpec>, Failure> {
-        let client = &self.cluster.client.clone();
-        let project = self.project;
-        let read = |it| parse(it, &job_file::text(it, &project.name, &project.dir, &secrets.places), &project.dir);
+        let (client, progress) = (&self.cluster.client.clone(), self.cluster.progress);
+        let (project, workstation) = (&self.project, self.workstation);
+        let read = |it| {
+            parse(workstation, it, &job_file::text(it, &project.name, &project.dir, &secrets.places), &project.dir)
+        };
         let files = services.iter().map(read).collect::<Result<Vec<_>, _>>()?;
         // A service may run the image that another builds.
         let images = BTreeSet::from_iter(services.iter().map(|service| service.keys["image"]["name"].as_str()));
         for service in self.all.iter().filter(|service| images.contains(&service.keys["image"]["name"].as_str())) {
             if let Some((builder, arguments)) = self.builder.zip(service.build.as_ref()) {
-                builder.build(arguments).context(|| format!("build the service {}", service.name))?;
+                workstation.build(builder, arguments).context(|| format!("build the service {}", service.name))?;
             }
         }
         let mut specs = Vec::new();
@@ -113,7 +169,7 @@ impl Preparation<'_> {
             local.draft.qualify(&self.cluster.namespace)?;
             let policy =
                 self.pull.or(service.pull_policy).or(self.setting.has_docker_defaults.then_some(Policy::Missing));
-            self.cluster.pin(service, &mut local, policy).await?;
+            self.cluster.pin(workstation, service, &mut local, policy).await?;
             let (mut spec, sources) = (local.draft.spec, local.blobs);
             let stored = client.get_job(&spec.name).await?;
             if local.draft.keeps_count {
@@ -130,21 +186,22 @@ impl Preparation<'_> {
                 }
                 service.routes.retain(|route| !route.hosts.is_empty());
             }
-            if let Some(why) = cairn_operate::job::check::objection(client, &planned, &stored).await? {
+            if let Some(why) = crate::job::check::objection(client, &planned, &stored).await? {
                 return Err(Failure::Refused(format!("service {}: {why}; nothing is changed", service.name)));
             }
             defaults::warn_of_update(
+                progress,
                 service,
-                &cairn_jobs::status::newest(&stored),
+                &newest(&stored),
                 &spec,
                 policy.is_some() || images::is_built(service),
             );
             specs.push(spec);
             // The next service then pulls no layer again.
-            cairn_operate::workstation::upload(client, &Stderr, &sources).await?;
+            crate::workstation::upload(client, progress, &sources).await?;
         }
 
-        if let Some(why) = cairn_operate::route::conflict(specs.iter()) {
+        if let Some(why) = crate::route::conflict(specs.iter()) {
             return Err(Failure::Refused(format!("{why}; nothing is changed")));
         }
         Ok(specs)
@@ -210,13 +267,13 @@ async fn best_worker(client: &Client, owner: &str, specs: &[JobSpec]) -> Result<
         // The plan leaves out instances that would stay as they are.
         options.project.clear();
     }
-    let plan = cairn_operate::job::check::placement(client, &spec).await?.unwrap_or_default();
+    let plan = crate::job::check::placement(client, &spec).await?.unwrap_or_default();
     let mut candidates = plan.tasks.iter().flat_map(|task| &task.choice).flat_map(|choice| &choice.candidates);
     Ok(candidates.next().map(|best| NodeId(best.worker)))
 }
 
 /// Only an instance creates a volume. This starts one whose program does nothing, and removes its job again.
-async fn create_volume(cluster: &Cluster, name: &str, user: &JobSpec) -> Result<(), Failure> {
+async fn create_volume(cluster: &Cluster<'_>, name: &str, user: &JobSpec) -> Result<(), Failure> {
     let client = &cluster.client;
     let service = Some(v1::Service { count: 1, ..v1::Service::default() });
     let mut spec = JobSpec { name: client.qualified(name), steps: user.steps.clone(), service, ..JobSpec::default() };
@@ -231,7 +288,7 @@ async fn create_volume(cluster: &Cluster, name: &str, user: &JobSpec) -> Result<
         let own = options.more_volumes.extract_if(.., |shared| shared.owner == options.volumes_of);
         options.volumes = own.map(|shared| shared.name).collect();
     }
-    tell!("creating the volume of {name}/0");
+    note!(cluster.progress, "creating the volume of {name}/0");
     client.put_job(spec, None).await?;
     let mut why = "no worker has started it; see: cairn job plan".to_owned();
     for _ in 0..CREATION_POLLS {
@@ -244,7 +301,7 @@ async fn create_volume(cluster: &Cluster, name: &str, user: &JobSpec) -> Result<
             Some(_) if client.get_volume(&format!("{name}/0")).await?.is_some_and(|volume| volume.is_made) => {
                 return cluster.remove(&[name.into()]).await;
             }
-            _ => client.pause(POLL).await,
+            _ => client.pause(POLL_INTERVAL).await,
         }
     }
     cluster.remove(&[name.into()]).await?;

@@ -3,20 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_drivers::source::build::Builder;
+use cairn_jobs::units::{bytes, span_or_off};
 use cairn_model::limits::{KILL_GRACE_MAX, SERVICE_TIME_MAX};
 use cairn_model::rules::package::CAPABILITIES;
 use jiff::SignedDuration;
 use serde_json::{Map, Value, json};
 
-use super::document::INNER_VARIABLES;
-use super::fields::{Fields, text_of};
-use super::images::Policy;
-use super::load::{self, Project, absolute};
-use super::mounts::{Declared, Mounted, Origin};
-use super::network;
-use super::variables::Variables;
-use crate::units::{bytes, span_or_off};
+use crate::document::INNER_VARIABLES;
+use crate::fields::{Fields, text_of};
+use crate::images::{Builder, Policy};
+use crate::load::{self, Project, absolute};
+use crate::mounts::{Declared, Mounted, Origin};
+use crate::network;
+use crate::variables::Variables;
 
 /// Compose's defaults.
 const STOP_GRACE: &str = "10s";
@@ -24,42 +23,52 @@ const CHECK_TIME: &str = "30s";
 /// Of a service that runs once, with `restart: on-failure`. Docker has no limit, but `up` must end.
 const RETRIES: u32 = 5;
 
+/// A service, with the keys of its job.
 #[derive(Clone)]
-pub(super) struct Service {
-    pub(super) name: String,
-    pub(super) job: String,
+pub struct Service {
+    /// As in the file.
+    pub name: String,
+    /// The name of its job, without the namespace.
+    pub job: String,
     /// Keys of its job's file. Null stands for an absent one.
-    pub(super) keys: Value,
+    pub keys: Value,
     /// Its `x-cairn`, whose keys override all others.
-    pub(super) extension: Map<String, Value>,
-    pub(super) mounts: BTreeMap<String, Mounted>,
-    pub(super) dependencies: Vec<Dependency>,
+    pub extension: Map<String, Value>,
+    /// By their paths in the container.
+    pub mounts: BTreeMap<String, Mounted>,
+    /// The services that start before it.
+    pub dependencies: Vec<Dependency>,
     /// The arguments of the builder's `build`.
-    pub(super) build: Option<Vec<String>>,
+    pub build: Option<Vec<String>>,
     /// `always`, `never`, or `on-failure` with an optional limit; empty if its file says nothing.
-    pub(super) restart: String,
-    pub(super) pull_policy: Option<Policy>,
-    pub(super) labels: BTreeMap<String, String>,
+    pub(crate) restart: String,
+    /// Its `pull_policy`.
+    pub pull_policy: Option<Policy>,
+    pub(crate) labels: BTreeMap<String, String>,
     /// The ports that its file names in `expose`.
-    pub(super) exposed: Vec<u16>,
-    pub(super) runs_once: bool,
+    pub(crate) exposed: Vec<u16>,
+    /// It runs at each `up`, and is no service of the cluster.
+    pub runs_once: bool,
     /// The instance whose volume has each of its directories.
-    pub(super) owners: BTreeMap<String, String>,
+    pub owners: BTreeMap<String, String>,
     /// The services that have got its `backup`.
-    pub(super) backed_up_by: Vec<String>,
+    pub backed_up_by: Vec<String>,
 }
 
+/// An entry of `depends_on` or `links`.
 #[derive(Clone)]
-pub(super) struct Dependency {
-    pub(super) service: String,
-    pub(super) must_complete: bool,
-    pub(super) is_required: bool,
+pub struct Dependency {
+    /// The name of the other service.
+    pub service: String,
+    pub(crate) must_complete: bool,
+    /// The service is not deployed if the other fails.
+    pub is_required: bool,
     /// The name that a link gives it.
-    pub(super) alias: Option<String>,
+    pub(crate) alias: Option<String>,
 }
 
 impl Service {
-    pub(super) fn take(
+    pub(crate) fn take(
         name: String,
         mut fields: Fields<'_>,
         project: &Project,
@@ -136,41 +145,46 @@ impl Service {
         }
     }
 
-    pub(super) fn volumes(&self) -> impl Iterator<Item = &String> {
+    /// The names of its volumes' directories.
+    pub fn volumes(&self) -> impl Iterator<Item = &String> {
         self.origins().map(|(name, _)| name)
     }
 
-    pub(super) fn origins(&self) -> impl Iterator<Item = (&String, &Origin)> {
+    /// Each of those directories, with the place of its data under Docker.
+    pub fn origins(&self) -> impl Iterator<Item = (&String, &Origin)> {
         self.mounts
             .values()
             .filter_map(|it| if let Mounted::Volume { name, origin, .. } = it { Some((name, origin)) } else { None })
     }
 
     /// A key of its job's file.
-    pub(super) fn key(&self, key: &str) -> &Value {
+    pub fn key(&self, key: &str) -> &Value {
         self.extension.get(key).unwrap_or(&self.keys[key])
     }
 
-    pub(super) fn first_instance(&self) -> String {
+    /// Such as `shop-web/0`.
+    pub fn first_instance(&self) -> String {
         format!("{}/0", self.job)
     }
 
-    pub(super) fn is_global(&self) -> bool {
+    /// Whether it runs on every worker.
+    pub fn is_global(&self) -> bool {
         self.key("count") == "all"
     }
 
-    pub(super) fn has_host_path(&self) -> bool {
+    /// Whether it mounts a path of its worker.
+    pub fn has_host_path(&self) -> bool {
         self.mounts.values().any(|mounted| matches!(mounted, Mounted::Host { .. }))
     }
 
     /// Sets a key of the job's file, whatever `x-cairn` says.
-    pub(super) fn set(&mut self, key: &str, value: Value) {
+    pub fn set(&mut self, key: &str, value: Value) {
         self.extension.remove(key);
         self.keys[key] = value;
     }
 
     /// Sets a key in a table of the job's file, whatever `x-cairn` says.
-    pub(super) fn set_within(&mut self, table: &str, key: &str, value: Value) {
+    pub fn set_within(&mut self, table: &str, key: &str, value: Value) {
         if let Some(Value::Object(extension)) = self.extension.get_mut(table) {
             extension.remove(key);
         }
@@ -220,8 +234,8 @@ fn take_environment(service: &mut Fields<'_>, project: &Project) -> Value {
     for mut file in service.entries("env_file", |path| json!({ "path": path })) {
         let path = project.dir.join(file.text("path").unwrap_or_default());
         let is_raw = file.parsed("format", "raw", |it| (it == "raw").then_some(())).is_some();
-        if file.flag("required") != Some(false) || path.exists() {
-            let text = load::read(&path).map_err(|error| error.to_string());
+        if file.flag("required") != Some(false) || project.checkout.exists(&path) {
+            let text = load::read(&*project.checkout, &path).map_err(|error| error.to_string());
             let mut variables = Variables { values: project.variables.values.clone(), ..Variables::default() };
             let inner = take_variables(file.table(INNER_VARIABLES), project).into_iter();
             variables.values.extend(inner.filter_map(|(name, value)| Some((name, value?))));
@@ -236,7 +250,7 @@ fn take_environment(service: &mut Fields<'_>, project: &Project) -> Value {
 }
 
 /// A variable's value in which a job's file finds no placeholder.
-pub(super) fn as_text(value: &str) -> String {
+pub fn as_text(value: &str) -> String {
     value.replace("{key:", "\\{key:").replace("{secret:", "\\{secret:")
 }
 
@@ -244,7 +258,7 @@ fn take_build(mut build: Fields<'_>, project: &Project) -> Vec<String> {
     let context = build.text("context").unwrap_or(".".into());
     let is_remote = context.contains("://") || context.starts_with("git@");
     let local = absolute(&project.dir.join(&context));
-    if !is_remote && !local.is_dir() {
+    if !is_remote && !project.checkout.is_dir(&local) {
         build.error("context", format_args!("{} is no directory", local.display()));
     }
     let mut arguments = Vec::new();

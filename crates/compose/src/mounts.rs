@@ -1,23 +1,22 @@
 //! A service's volumes, bind mounts, secrets and configs.
 
 use std::collections::BTreeMap;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use cairn_drivers::storage::user_files;
 use cairn_model::limits::{SECRET_BYTES_MAX, TEMPLATES_BYTES_MAX};
 use serde_json::{Value, json};
 
-use super::fields::Fields;
-use super::load::{Project, absolute, label};
-use super::volumes::Stored;
+use crate::Checkout;
+use crate::fields::Fields;
+use crate::load::{Project, absolute, label};
+use crate::volumes::Stored;
 
 /// Files that images mount to get the host's time zone.
 const TIME_ZONE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
 /// What a project declares at its top.
-pub(super) struct Declared {
+pub(crate) struct Declared {
     /// By their keys in the file: the name of each directory, and its name under Docker.
     volumes: BTreeMap<String, (String, String)>,
     secrets: BTreeMap<String, Content>,
@@ -38,7 +37,8 @@ enum Content {
 
 /// What a container has at a path.
 #[derive(Clone)]
-pub(super) enum Mounted {
+#[allow(missing_docs)] // the variants are Compose's terms
+pub enum Mounted {
     Volume {
         name: String,
         is_read_only: bool,
@@ -53,7 +53,11 @@ pub(super) enum Mounted {
         path: String,
         is_read_only: bool,
     },
-    Shipped(PathBuf),
+    /// A path in the project whose files are sent with the job.
+    Shipped {
+        path: PathBuf,
+        is_file: bool,
+    },
     /// With its options.
     Tmpfs(String),
     File {
@@ -65,7 +69,8 @@ pub(super) enum Mounted {
 
 /// Where a volume's data is under Docker.
 #[derive(Clone)]
-pub(super) enum Origin {
+#[allow(missing_docs)] // the variants are Compose's terms
+pub enum Origin {
     Anonymous,
     Named { key: String, docker_name: String },
     Directory(PathBuf),
@@ -73,7 +78,8 @@ pub(super) enum Origin {
 
 /// The contents of a template.
 #[derive(Clone)]
-pub(super) enum Text {
+#[allow(missing_docs)] // the variants are Compose's terms
+pub enum Text {
     Plain(String),
     Key(String),
     Sealed(String),
@@ -86,7 +92,7 @@ pub(super) enum Text {
 }
 
 impl Declared {
-    pub(super) fn take(top: &mut Fields<'_>, project: &Project, stored: &mut Stored) -> Self {
+    pub(crate) fn take(top: &mut Fields<'_>, project: &Project, stored: &mut Stored) -> Self {
         let mut volumes = BTreeMap::<String, (String, String)>::new();
         for (key, mut volume) in top.tables("volumes") {
             volume.parsed("driver", "local", |it| (it == "local").then_some(()));
@@ -129,7 +135,7 @@ impl Declared {
     }
 
     /// Takes a service's mounts, by path. Of two at one path the later counts, as when files are merged.
-    pub(super) fn take_mounts(
+    pub(crate) fn take_mounts(
         &self,
         name: &str,
         service: &mut Fields<'_>,
@@ -155,6 +161,7 @@ impl Declared {
                 let target = Path::new(dir).join(entry.text("target").unwrap_or(source.clone()));
                 let missing = Content::Missing(format!("it is not declared under {kind} at the top"));
                 match declared.get(&source).unwrap_or(&missing).mount(
+                    &*project.checkout,
                     &mut entry,
                     (kind == "secrets").then_some(&source),
                     self.seals,
@@ -225,8 +232,8 @@ impl Declared {
 /// What `~` means. It is the same with and without sudo, which only the first `up` may need.
 fn home(project: &Project) -> String {
     let variables = &project.variables.values;
-    match variables.get("SUDO_USER").and_then(|name| nix::unistd::User::from_name(name).ok()?) {
-        Some(user) => user.dir.display().to_string(),
+    match variables.get("SUDO_USER").and_then(|name| project.checkout.home_of(name)) {
+        Some(home) => home.display().to_string(),
         None => variables.get("HOME").cloned().unwrap_or("/root".into()),
     }
 }
@@ -258,7 +265,13 @@ impl Content {
         }
     }
 
-    fn mount(&self, entry: &mut Fields<'_>, secret: Option<&String>, is_sealed: bool) -> Result<Mounted, String> {
+    fn mount(
+        &self,
+        checkout: &dyn Checkout,
+        entry: &mut Fields<'_>,
+        secret: Option<&String>,
+        is_sealed: bool,
+    ) -> Result<Mounted, String> {
         let ids = [entry.number("uid"), entry.number("gid")];
         let owner = (ids != [None; 2]).then(|| format!("{}:{}", ids[0].unwrap_or(0), ids[1].unwrap_or(0)));
         let mode = take_mode(entry);
@@ -270,13 +283,15 @@ impl Content {
             })
         };
         let text = match self {
-            Self::File(path) if secret.is_none() && owner.is_none() && mode.is_none() && path.exists() => {
-                return Ok(Mounted::Shipped(path.clone()));
+            Self::File(path) if secret.is_none() && owner.is_none() && mode.is_none() && checkout.exists(path) => {
+                return Ok(Mounted::Shipped { path: path.clone(), is_file: checkout.is_file(path) });
             }
-            Self::File(path) if is_sealed && let Some(name) = secret => {
-                Text::Secret { name: name.clone(), value: read_bytes(path, SECRET_BYTES_MAX)?.into(), is_sealed }
-            }
-            Self::File(path) => of(read_exactly(path)?),
+            Self::File(path) if is_sealed && let Some(name) = secret => Text::Secret {
+                name: name.clone(),
+                value: read_bytes(checkout, path, SECRET_BYTES_MAX)?.into(),
+                is_sealed,
+            },
+            Self::File(path) => of(read_exactly(checkout, path)?),
             Self::Sealed(name) => Text::Sealed(name.clone()),
             Self::Text(text) => of(text.clone()),
             Self::Key(key) => Text::Key(key.clone()),
@@ -293,15 +308,14 @@ fn take_mode(fields: &mut Fields<'_>) -> Option<u32> {
 }
 
 /// A file's text with its own line ends and byte-order mark.
-fn read_exactly(path: &Path) -> Result<String, String> {
-    String::from_utf8(read_bytes(path, TEMPLATES_BYTES_MAX)?)
+fn read_exactly(checkout: &dyn Checkout, path: &Path) -> Result<String, String> {
+    String::from_utf8(read_bytes(checkout, path, TEMPLATES_BYTES_MAX)?)
         .map_err(|_| format!("{} is not UTF-8 text", path.display()))
 }
 
-fn read_bytes(path: &Path, bytes_max: usize) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
-    let read = user_files::open(path).and_then(|file| file.take(bytes_max as u64 + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| error.to_string())? > bytes_max {
+fn read_bytes(checkout: &dyn Checkout, path: &Path, bytes_max: usize) -> Result<Vec<u8>, String> {
+    let bytes = checkout.read_bytes(path, bytes_max + 1).map_err(|error| error.to_string())?;
+    if bytes.len() > bytes_max {
         return Err(format!("{} has more than {bytes_max} bytes", path.display()));
     }
     Ok(bytes)

@@ -5,14 +5,15 @@ use std::path::{Path, PathBuf};
 use cairn_model::error::{Context, Fault};
 use serde_json::{Value, json};
 
-use super::fields::{Fields, Notes, text_of};
-use super::load::{absolute, add_env_files, read, relative};
-use super::variables::Variables;
+use crate::Checkout;
+use crate::fields::{Fields, Notes, text_of};
+use crate::load::{absolute, add_env_files, read, relative};
+use crate::variables::Variables;
 
 /// Entries of `include` in a whole project. This also ends a cycle.
 const INCLUDES_MAX: usize = 100;
 /// The key in an entry of `env_file` for the variables that only its included project has.
-pub(super) const INNER_VARIABLES: &str = "x-cairn-variables";
+pub(crate) const INNER_VARIABLES: &str = "x-cairn-variables";
 /// What an included file contributes.
 const INCLUDED: [&str; 6] = ["services", "volumes", "networks", "secrets", "configs", "models"];
 const EXTENDS_MAX: usize = 16;
@@ -20,14 +21,18 @@ const EXTENDS_MAX: usize = 16;
 const RESET: &str = "!reset";
 const OVERRIDE: &str = "!override";
 
-#[derive(Default)]
-pub(super) struct Loader {
+pub(crate) struct Loader<'a> {
+    checkout: &'a dyn Checkout,
     includes: usize,
 }
 
-impl Loader {
+impl<'a> Loader<'a> {
+    pub(crate) fn new(checkout: &'a dyn Checkout) -> Self {
+        Self { checkout, includes: 0 }
+    }
+
     /// Merges parsed files, whose relative paths start at `dir`.
-    pub(super) fn combine(
+    pub(crate) fn combine(
         &mut self,
         documents: Vec<(&PathBuf, Value)>,
         dir: &Path,
@@ -49,7 +54,7 @@ impl Loader {
                 }
             }
             for (name, service) in services(&mut document) {
-                *service = extended(&bases, name, (dir, variables), 0).context(what)?;
+                *service = extended(self.checkout, &bases, name, (dir, variables), 0).context(what)?;
             }
             merge(&mut merged, included, "");
             merge(&mut merged, document, "");
@@ -65,8 +70,9 @@ impl Loader {
             return Err(Fault::new(format!("include: {file}: a cycle, or more than {INCLUDES_MAX} entries")));
         }
         let mut variables = Variables { values: outer.values.clone(), ..Variables::default() };
-        add_env_files(&mut variables, &include.env_files, &include.dir)?;
-        let documents = include.files.iter().map(|file| Ok((file, parse(file)?))).collect::<Result<_, Fault>>()?;
+        add_env_files(self.checkout, &mut variables, &include.env_files, &include.dir)?;
+        let documents =
+            include.files.iter().map(|file| Ok((file, parse(self.checkout, file)?))).collect::<Result<_, Fault>>()?;
         let mut document = self.combine(documents, &include.dir, &variables)?;
         outer.unset.borrow_mut().append(&mut variables.unset.take());
 
@@ -122,9 +128,9 @@ impl Include {
     }
 }
 
-pub(super) fn parse(path: &Path) -> Result<Value, Fault> {
+pub(crate) fn parse(checkout: &dyn Checkout, path: &Path) -> Result<Value, Fault> {
     let what = || format!("read {}", path.display());
-    let text = read(path).context(what)?;
+    let text = read(checkout, path).context(what)?;
     let read = |shows_tags| {
         // A snippet in an error could show a password.
         let options = serde_saphyr::options! {
@@ -211,6 +217,7 @@ fn interpolate(value: &mut Value, path: &str, variables: &Variables) -> Result<(
 
 /// A service, merged over those that it extends.
 fn extended(
+    checkout: &dyn Checkout,
     document: &Value,
     name: &str,
     (dir, variables): (&Path, &Variables),
@@ -225,11 +232,11 @@ fn extended(
             return Err(format!("services.{name}.extends: a cycle, or more than {EXTENDS_MAX} levels"));
         }
         Some(file) => {
-            let other = prepare(parse(&dir.join(file)).map_err(|fault| fault.to_string())?, variables)?;
+            let other = prepare(parse(checkout, &dir.join(file)).map_err(|fault| fault.to_string())?, variables)?;
             let beside = Path::new(".").join(file.parent().unwrap_or(file));
-            rebased(extended(&other, base, (&dir.join(&beside), variables), depth + 1)?, &beside)
+            rebased(extended(checkout, &other, base, (&dir.join(&beside), variables), depth + 1)?, &beside)
         }
-        None => extended(document, base, (dir, variables), depth + 1)?,
+        None => extended(checkout, document, base, (dir, variables), depth + 1)?,
     };
     merge(&mut merged, service, "");
     Ok(merged)
