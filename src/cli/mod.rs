@@ -8,7 +8,7 @@
 //! | 3 | not done: no member or no majority could be reached |
 //! | 4 | the outcome is unknown |
 //! | 5 | `apply --check` has found changes |
-//! | 6 | a newer `apply` has taken over |
+//! | 6 | a newer `apply` or `compose up` has taken over |
 //! | 70 | the node stopped itself because it could not continue safely |
 //! | 141 | the reader of the output has gone |
 //!
@@ -36,7 +36,7 @@ use self::node::{credentials, setup, start, stopped};
     after_help = "Examples:\n  cairn dev\n  cairn kv put greeting hello\n  cairn run -- sh -c 'echo hello'\n  cairn cluster status\n\n\
         Exit status:\n  0    done\n  1    refused or not found\n  2    invalid command line or configuration\n  \
         3    not done: no member or no majority could be reached\n  4    the outcome is unknown\n  \
-        5    apply --check: something would change\n  6    apply: a newer one has taken over\n  \
+        5    apply --check: something would change\n  6    apply, compose: a newer one has taken over\n  \
         70   a node stopped itself because it could not continue safely\n  141  the reader of the output has gone"
 )]
 struct Cli {

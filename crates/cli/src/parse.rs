@@ -240,6 +240,7 @@ fn needs(command: &str, verb: &str, leaf: &ArgMatches, within: Option<&str>) -> 
         _ if !NAMESPACED.contains(&command) => return "This needs the role root".into(),
         ("compose", "ps") | ("job", "plan") => "view",
         ("apply", _) if leaf.get_flag("check") => "view",
+        ("compose", "up" | "revert") if leaf.get_flag("dry_run") => "view",
         ("compose", "run") => "deploy, and for a command with input exec,",
         (_, "exec" | "console") => "exec",
         ("job", "export") | (_, "events" | "list" | "status" | "history" | "logs" | "why" | "wait" | "snapshots") => {

@@ -1,5 +1,6 @@
 //! This machine, as the procedures of `cairn-operate` reach it.
 
+use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
 
 use async_trait::async_trait;
@@ -59,6 +60,16 @@ impl Workstation for ThisMachine {
 
     fn parse_job(&self, text: &str, path: &Path) -> Result<LocalJob, Fault> {
         parse_job(text, path, &[])
+    }
+
+    fn ask(&self, question: &str) -> Option<bool> {
+        if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
+            return None;
+        }
+        let _ = write!(std::io::stderr(), "{question} [y/N] ");
+        let mut answer = String::new();
+        let is_answered = std::io::stdin().read_line(&mut answer).is_ok();
+        Some(is_answered && ["y", "yes"].contains(&&*answer.trim().to_ascii_lowercase()))
     }
 
     fn build(&self, builder: Builder, arguments: &[String]) -> std::io::Result<()> {

@@ -69,7 +69,8 @@ impl<'a> Loader<'a> {
             let file = include.files[0].display();
             return Err(Fault::new(format!("include: {file}: a cycle, or more than {INCLUDES_MAX} entries")));
         }
-        let mut variables = Variables { values: outer.values.clone(), ..Variables::default() };
+        let mut variables =
+            Variables { values: outer.values.clone(), incomplete: outer.incomplete.clone(), ..Variables::default() };
         add_env_files(self.checkout, &mut variables, &include.env_files, &include.dir)?;
         let documents =
             include.files.iter().map(|file| Ok((file, parse(self.checkout, file)?))).collect::<Result<_, Fault>>()?;
@@ -205,7 +206,11 @@ fn prepare(mut document: Value, variables: &Variables) -> Result<Value, String> 
 
 fn interpolate(value: &mut Value, path: &str, variables: &Variables) -> Result<(), String> {
     match value {
-        Value::String(text) => *text = variables.interpolate(text).map_err(|why| format!("{}: {why}", &path[1..]))?,
+        Value::String(text) => {
+            let (filled, unset) = variables.noting_unset(|| variables.interpolate(text));
+            *text = filled.map_err(|why| format!("{}: {why}", &path[1..]))?;
+            crate::omissions::mark(text, path, &unset);
+        }
         Value::Array(items) => items.iter_mut().try_for_each(|item| interpolate(item, path, variables))?,
         Value::Object(map) => {
             map.iter_mut().try_for_each(|(key, it)| interpolate(it, &format!("{path}.{key}"), variables))?

@@ -2,7 +2,7 @@
 //!
 //! | step | files |
 //! |---|---|
-//! | one document | `load`, `document`, `variables` |
+//! | one document | `load`, `document`, `variables`, `omissions` |
 //! | its services, with all errors and warnings | `application`, `service`, `network`, `mounts`, `binds`, `labels`, `defaults`, `fields` |
 //! | where their images, data and secrets come from | `images`, `volumes`, `imports`, `secrets` |
 //! | their jobs | `job_file` |
@@ -22,6 +22,7 @@ mod labels;
 pub mod load;
 pub mod mounts;
 mod network;
+pub mod omissions;
 pub mod secrets;
 pub mod service;
 #[cfg(test)]

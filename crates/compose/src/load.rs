@@ -14,6 +14,7 @@ use serde_json::{Map, Value};
 use crate::Checkout;
 use crate::document::{Loader, parse};
 use crate::fields::text_of;
+use crate::omissions::{self, Omissions};
 use crate::variables::Variables;
 
 const NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -50,6 +51,8 @@ pub struct Project {
     pub(crate) profiles: Vec<String>,
     /// The merged files, with their variables filled in.
     pub document: Map<String, Value>,
+    /// By the names of the services.
+    pub(crate) omissions: BTreeMap<String, Omissions>,
     /// What the files mean with the variables that 0.4 would have found, if those are others.
     released: Option<Box<Reading>>,
     /// An `env_file` cannot refer to the service's `environment`, as in 0.4.
@@ -61,6 +64,7 @@ struct Reading {
     variables: Variables,
     profiles: Vec<String>,
     document: Map<String, Value>,
+    omissions: BTreeMap<String, Omissions>,
 }
 
 impl Project {
@@ -76,7 +80,12 @@ impl Project {
                  brought up; --defaults docker changes that"
             );
         }
-        Reading { variables: self.variables, profiles: self.profiles, document: self.document } = *released;
+        Reading {
+            variables: self.variables,
+            profiles: self.profiles,
+            document: self.document,
+            omissions: self.omissions,
+        } = *released;
         self.activate(names)
     }
 
@@ -139,7 +148,7 @@ pub fn job_name(project: &str, service: &str) -> String {
 }
 
 /// Eight digits that keep shortened names apart. Jobs and volumes are found by them, so they never change.
-pub(crate) fn short_hash(text: &str) -> String {
+pub fn short_hash(text: &str) -> String {
     format!("{:.8}", hex(&checksum(0, text.as_bytes())))
 }
 
@@ -199,14 +208,20 @@ impl Source {
         let has_other_variables = former_name.is_ok() && fewer.values != variables.values;
         let read = |mut variables: Variables| {
             variables.values.insert(PROJECT_VARIABLE.into(), name.clone());
-            let merged =
+            let mut merged =
                 Loader::new(checkout).combine(files.iter().zip(documents.clone()).collect(), &dir, &variables)?;
+            let omissions = omissions::take(&mut merged);
             let listed = variables.values.get("COMPOSE_PROFILES").filter(|_| self.profiles.is_empty());
             let profiles =
                 listed.map_or(self.profiles.clone(), |all| all.split(',').map(|it| it.trim().into()).collect());
-            Ok::<_, Fault>(Reading { variables, profiles, document: merged.as_object().cloned().unwrap_or_default() })
+            Ok::<_, Fault>(Reading {
+                variables,
+                profiles,
+                document: merged.as_object().cloned().unwrap_or_default(),
+                omissions,
+            })
         };
-        let Reading { variables, profiles, document } = read(variables)?;
+        let Reading { variables, profiles, document, omissions } = read(variables)?;
         let released = if has_other_variables { read(fewer).ok().map(Box::new) } else { None };
         Ok(Project {
             checkout: shared,
@@ -219,6 +234,7 @@ impl Source {
             variables,
             profiles,
             document,
+            omissions,
             released,
             is_read_as_released: false,
         })

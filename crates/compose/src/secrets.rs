@@ -14,7 +14,7 @@ use crate::mounts::{Mounted, Text};
 use crate::service::Service;
 
 /// How the places of a project's secrets begin.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Prefixes {
     /// Of its keys.
     pub keys: String,

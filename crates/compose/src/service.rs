@@ -15,6 +15,7 @@ use crate::images::{Builder, Policy};
 use crate::load::{self, Project, absolute};
 use crate::mounts::{Declared, Mounted, Origin};
 use crate::network;
+use crate::omissions::Omissions;
 use crate::variables::Variables;
 
 /// Compose's defaults.
@@ -53,6 +54,8 @@ pub struct Service {
     pub owners: BTreeMap<String, String>,
     /// The services that have got its `backup`.
     pub backed_up_by: Vec<String>,
+    /// The unset variables in its route and its backup.
+    pub omissions: Omissions,
 }
 
 /// An entry of `depends_on` or `links`.
@@ -65,6 +68,13 @@ pub struct Dependency {
     pub is_required: bool,
     /// The name that a link gives it.
     pub(crate) alias: Option<String>,
+}
+
+impl Dependency {
+    /// Only an order: the service starts after the other, whatever becomes of that.
+    pub fn optional(service: &str) -> Self {
+        Self { service: service.into(), must_complete: false, is_required: false, alias: None }
+    }
 }
 
 impl Service {
@@ -131,6 +141,7 @@ impl Service {
             extension: service.table("x-cairn").take_all(),
             mounts: declared.take_mounts(&name, service, project),
             dependencies: take_dependencies(service),
+            omissions: project.omissions.get(&name).cloned().unwrap_or_default(),
             name,
             job,
             keys,

@@ -352,3 +352,21 @@ fn an_import_does_not_replace_the_volume_of_a_renamed_service() {
     assert!(plan("new").unwrap().contains_key("my-shop-new/0"));
     assert!(plan("old").unwrap_err().contains("cairn volume delete my-shop-old/0"));
 }
+
+#[test]
+fn an_unset_variable_counts_only_where_it_is_left_after_the_merge() {
+    let base = "
+services:
+  db: { image: a, x-cairn: { backup: { to: '${TO}', run: '${WHEN:-0 * * * *}' } } }
+  copy: { extends: db }
+  fixed: { extends: db, x-cairn: { backup: { to: /repo } } }
+  web: { image: a, labels: ['traefik.http.routers.a.rule=Host(`${SITE}`)', 'other=${OTHER}', '${KEY}x'] }
+  routed: { extends: web, x-cairn: { route: { hosts: [a.test] } } }
+";
+    let project = load(&[("a.yaml", base), (".env", "TO=${BUCKET}/db")]).unwrap();
+    let found = project.omissions.iter().map(|(name, it)| (name.clone(), json!([it.route, it.backup])));
+    let (bucket, none) = (json!([[], ["BUCKET"]]), json!([[], []]));
+    let expected = json!({ "db": bucket, "copy": bucket, "fixed": none, "web": [["SITE"], []], "routed": none });
+    assert_eq!(serde_json::Value::from_iter(found), expected);
+    assert!(!json!(project.document).to_string().contains("unset"));
+}

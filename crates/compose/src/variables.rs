@@ -14,6 +14,8 @@ pub(crate) struct Variables {
     pub(crate) values: BTreeMap<String, String>,
     /// Those that were used without a value or a default.
     pub(crate) unset: RefCell<BTreeSet<String>>,
+    /// For a variable of an environment file, the unset ones that its value was made of.
+    pub(crate) incomplete: RefCell<BTreeMap<String, BTreeSet<String>>>,
 }
 
 /// Splits a text after the name at its start, which may be empty.
@@ -46,6 +48,15 @@ impl Variables {
         self.expand(text, &BTreeMap::new())
     }
 
+    /// Also returns the unset variables that `work` has used.
+    pub(crate) fn noting_unset<T>(&self, work: impl FnOnce() -> T) -> (T, BTreeSet<String>) {
+        let earlier = self.unset.take();
+        let result = work();
+        let unset = self.unset.replace(earlier);
+        self.unset.borrow_mut().extend(unset.iter().cloned());
+        (result, unset)
+    }
+
     /// `more` has variables of a lower precedence.
     fn expand(&self, mut text: &str, more: &BTreeMap<String, String>) -> Result<String, String> {
         let mut result = String::new();
@@ -75,6 +86,9 @@ impl Variables {
         let (name, operation) = split_name(expression);
         let invalid = || format!("${{{expression:.100}}} is no variable; write $$ for a dollar sign");
         let value = self.values.get(name).or(more.get(name)).filter(|it| !it.is_empty() || !operation.starts_with(':'));
+        if let Some(parts) = self.incomplete.borrow().get(name) {
+            self.unset.borrow_mut().extend(parts.iter().cloned());
+        }
         match (operation.strip_prefix(':').unwrap_or(operation).split_at_checked(1), value) {
             _ if name.is_empty() => Err(invalid()),
             (None, value) if operation.is_empty() => {
@@ -103,6 +117,14 @@ impl Variables {
             let (line, mut rest) = text.split_once('\n').unwrap_or((text, ""));
             let end = line.find(['=', ':']).unwrap_or(line.len());
             let name = line[..end].trim_start_matches("export ").trim();
+            let expand = |value: &str| {
+                let (value, unset) = self.noting_unset(|| self.expand(value, found));
+                // A variable that is set already hides this one.
+                if !self.values.contains_key(name) {
+                    self.incomplete.borrow_mut().insert(name.into(), unset);
+                }
+                value.map_err(|why| at(&why))
+            };
             let value = match line.get(end + 1..) {
                 _ if line.starts_with('#') => None,
                 _ if name.is_empty() || name.contains(char::is_whitespace) => return Err(at("write NAME=VALUE")),
@@ -112,11 +134,11 @@ impl Variables {
                     let (value, after) =
                         unquote(text[end + 1..].trim_start()).ok_or_else(|| at("a quote is not closed"))?;
                     rest = after;
-                    Some(self.expand(&value, found).map_err(|why| at(&why))?)
+                    Some(expand(&value)?)
                 }
                 Some(value) => {
                     let value = value.trim_start().split(" #").next().unwrap_or_default().trim_end();
-                    Some(self.expand(value, found).map_err(|why| at(&why))?)
+                    Some(expand(value)?)
                 }
             };
             found.extend(value.map(|value| (name.into(), value)));

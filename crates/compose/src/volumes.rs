@@ -208,11 +208,12 @@ pub fn pass_backups(progress: &dyn Progress, services: &mut [Service]) -> Result
     let policies = Vec::from_iter(services.iter().map(|service| service.extension.get("backup").cloned()));
     for (at, policy) in policies.iter().enumerate() {
         let Some(policy) = policy else { continue };
-        let Service { name, job, owners, .. } = services[at].clone();
+        let Service { name, job, owners, omissions, .. } = services[at].clone();
         let jobs = BTreeSet::from_iter(owners.values().map(|owner| job_of(owner)));
         let mut is_applied = jobs.is_empty() || jobs.contains(&*job);
         if !is_applied {
             services[at].extension.remove("backup");
+            services[at].omissions.backup.clear();
         }
         for other in jobs.into_iter().filter(|other| *other != job) {
             let can_back_up = |it: &&mut Service| {
@@ -226,6 +227,9 @@ pub fn pass_backups(progress: &dyn Progress, services: &mut [Service]) -> Result
                 continue;
             };
             is_applied = true;
+            if !owner.extension.contains_key("backup") {
+                owner.omissions.backup.clone_from(&omissions.backup);
+            }
             if owner.extension.entry("backup").or_insert(policy.clone()) != policy {
                 warning!(progress, "{name} uses a volume of {}, for which that service's backup counts", owner.name);
             }

@@ -134,6 +134,14 @@ impl<'a> Record<'a> {
         }
     }
 
+    /// Fails if the deploy has ended. It comes before a change that the cluster would not refuse then.
+    pub(crate) async fn check_running(&self) -> Result<(), Failure> {
+        match self.proceed().await? {
+            Some(ended) => Err(Failure::Refused(format!("deploy {} is {}", ended.id, ended.state().name()))),
+            None => Ok(()),
+        }
+    }
+
     /// The newest deploy that has given a job a new version since this command began.
     pub(crate) async fn later_deploy_of(&self, job: &str) -> Result<Option<Deploy>, Failure> {
         let Some(own) = self.ids.get(namespace::of(job)) else { return Ok(None) };

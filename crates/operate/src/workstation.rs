@@ -31,6 +31,9 @@ pub trait Workstation {
     /// Parses a job's file, as if it was read from `path`.
     fn parse_job(&self, text: &str, path: &Path) -> Result<LocalJob, Fault>;
 
+    /// Asks the user a question of yes or no. `None` if there is no terminal.
+    fn ask(&self, question: &str) -> Option<bool>;
+
     /// Builds an image.
     fn build(&self, builder: Builder, arguments: &[String]) -> io::Result<()>;
 

@@ -25,12 +25,20 @@ pub(crate) enum ComposeCommand {
     /// Build and check services, then create or update their jobs, and wait until they are healthy
     ///
     /// A changed service gets a rolling update. If that fails, it is rolled back or halts, the services that depend on it
-    /// stay as they are, and the exit status is 1. Ctrl-C leaves the jobs as far as they have come.
+    /// stay as they are, and the exit status is 1. Ctrl-C leaves the jobs as far as they have come. If a newer up, revert or
+    /// down takes over, the exit status is 6.
     #[command(after_help = "Examples:\n  \
         cairn compose up --defaults docker\n  \
+        cairn compose up --dry-run\n  \
         cairn compose up web --pull always\n  \
         cairn compose up --remove-orphans")]
     Up(up::Up),
+    /// Undo the last up that has changed the project; with -p, it needs no file
+    ///
+    /// Each service gets the version that it had, and those that were added are removed. Volumes stay as they are, and no
+    /// service that runs once is run. A second revert goes one deploy further back.
+    #[command(after_help = "Examples:\n  cairn compose revert --dry-run\n  cairn compose revert")]
+    Revert(up::Revert),
     /// Remove the project's jobs and secrets, and keep its volumes; with -p, it needs no file
     #[command(after_help = "Examples:\n  cairn compose down\n  cairn compose down --volumes")]
     Down {
@@ -136,11 +144,16 @@ impl ComposeCommand {
     pub(crate) async fn run(&self, source: &Source, connection: &Connection) -> Result<i32, Failure> {
         let output = connection.output;
         match self {
-            Self::Up(up) => up.run(source, connection).await?,
+            Self::Up(up) => return up.run(source, connection).await,
+            Self::Revert(revert) => return revert.run(source, connection).await,
             Self::Down { files, volumes, forget, remove_orphans: _, timeout } => {
                 timeout.warn();
-                let (cluster, _) = source.with(files).open(connection).await?;
-                control::print_down(output, &cluster, &cluster.down(*volumes, *forget).await?, *volumes);
+                let (mut cluster, _) = source.with(files).open(connection).await?;
+                let deployed = cluster.down(*volumes, *forget).await?;
+                if deployed.is_superseded {
+                    return Ok(crate::job::deploys::SUPERSEDED);
+                }
+                control::print_down(output, &cluster, &deployed.result?, *volumes);
             }
             Self::Ps(ps) => {
                 let (cluster, project) = source.open(connection).await?;

@@ -193,14 +193,14 @@ impl Run {
         let mut services = select(&preparation.all, &needed, true);
         let last = services.len() - 1;
         self.adapt(&mut services[last])?;
-        let (mut specs, _) = preparation.prepare(&services, &imports).await?;
+        let mut jobs = preparation.prepare(&services, &imports).await?.jobs;
         let cluster = &preparation.cluster;
-        let failed = run_all(cluster, &|_, outcome| tell!("{outcome}"), &services[..last], &specs).await?;
+        let failed = run_all(cluster, &|_, outcome| tell!("{outcome}"), &services[..last], &jobs).await?;
         if !failed.is_empty() {
             return Err(Failure::Refused(format!("the command has not run: {}", failed.join("; "))));
         }
 
-        let spec = specs.remove(last);
+        let spec = jobs.remove(last).spec;
         if self.detach {
             cluster.client.put_job(spec.clone(), None).await?;
             say!("{}", spec.name);

@@ -54,7 +54,7 @@ impl Ps {
         project: Option<&Project>,
         format: Output,
     ) -> Result<(), Failure> {
-        const HEAD: [&str; 6] = ["NAME", "SERVICE", "IMAGE", "STATE", "WORKER", "PORTS"];
+        const HEAD: [&str; 7] = ["NAME", "SERVICE", "IMAGE", "STATE", "WORKER", "PORTS", "VERSION"];
         let client = &cluster.client;
         let format = self.format.unwrap_or(format);
         let title = crate::admin::worker::titles(client, format).await;
@@ -75,6 +75,7 @@ impl Ps {
                 let version = reply.versions.iter().rfind(|it| number.is_none_or(|number| it.version == number));
                 version.and_then(|it| options_of(it.spec.as_ref()?)?.image()).map_or("-".into(), |it| it.name.clone())
             };
+            let newest = reply.job.as_ref().map_or(0, |job| job.version);
             for task in &tasks {
                 let state = if task.instance.is_some() { health(task).label() } else { phase_name(task.phase()) };
                 let worker = task.attempts.last().map_or("-".into(), |attempt| title(attempt.worker));
@@ -85,6 +86,7 @@ impl Ps {
                     state.into(),
                     worker,
                     ports(task),
+                    task.instance.as_ref().map_or(newest, |instance| instance.version).to_string(),
                 ]);
             }
             let state = match (&reply.job, reply.runs.last()) {
@@ -100,6 +102,7 @@ impl Ps {
                     state.into(),
                     "-".into(),
                     "-".into(),
+                    newest.to_string(),
                 ]);
             }
         }
@@ -111,6 +114,10 @@ impl Ps {
             let object = |row: Vec<String>| Value::from_iter(HEAD.map(str::to_lowercase).into_iter().zip(row));
             output::json(&rows.into_iter().map(object).collect());
         } else {
+            // Scripts count on the columns of `-o simple`.
+            if format == Output::Simple {
+                rows.iter_mut().for_each(|row| row.truncate(HEAD.len() - 1));
+            }
             output::table(format, &HEAD, &rows);
         }
         Ok(())

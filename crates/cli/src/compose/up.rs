@@ -1,15 +1,21 @@
-//! `cairn compose up`.
+//! `cairn compose up` and `revert`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use cairn_compose::images::{Builder, Policy};
+use cairn_operate::compose::Done;
+use cairn_operate::compose::plan::Change;
 use cairn_operate::compose::prepare::Choices;
+use cairn_operate::deploy::Deployed;
 use cairn_operate::job::Outcome;
 use clap::Args;
+use serde::Serialize;
+use serde_json::Value;
 
 use super::source::{Defaults, Files, Source, builder, installed_builder};
 use crate::job::change;
+use crate::job::deploys::{Note, SUPERSEDED};
 use crate::progress::Stderr;
 use crate::workstation::ThisMachine;
 use crate::{Connection, Failure, Output, output};
@@ -45,6 +51,20 @@ pub(crate) struct Up {
     /// Run this many instances of a service, whatever the file says; repeatable
     #[arg(long, value_name = "SERVICE=COUNT", value_parser = scale)]
     scale: Vec<(String, u32)>,
+    /// Only show what would change; images are still built
+    #[arg(long)]
+    dry_run: bool,
+    /// Refuse an unset variable in a route or a backup, and refuse to drop either without --yes
+    #[arg(long)]
+    strict: bool,
+    /// Confirm that routes and backups are dropped which the files do not have any more
+    #[arg(short, long)]
+    yes: bool,
+    /// Update without the backups that `before: update` asks for
+    #[arg(long)]
+    skip_backup: bool,
+    #[command(flatten)]
+    note: Note,
     #[command(flatten)]
     timeout: super::Timeout,
     /// Accepted for Docker's sake: this is what the command always does
@@ -58,15 +78,12 @@ fn scale(text: &str) -> Result<(String, u32), String> {
 }
 
 impl Up {
-    pub(super) async fn run(&self, source: &Source, connection: &Connection) -> Result<(), Failure> {
+    /// Returns the exit status.
+    pub(super) async fn run(&self, source: &Source, connection: &Connection) -> Result<i32, Failure> {
         let project = source.with(&self.files).load()?;
         let name = project.name.clone();
         self.timeout.warn();
-        let documents = RefCell::new(BTreeMap::new());
-        let on_outcome = |service: &str, outcome: &Outcome| match connection.output {
-            Output::Json => drop(documents.borrow_mut().insert(service.to_owned(), change::document(outcome))),
-            output => drop(change::print(output, outcome)),
-        };
+        let printer = Printer::new(connection.output);
         let up = cairn_operate::compose::up::Up {
             choices: Choices {
                 services: &self.services,
@@ -80,16 +97,107 @@ impl Up {
             },
             no_deps: self.no_deps,
             force_recreate: self.force_recreate,
+            confirms_drops: self.yes,
+            is_strict: self.strict,
+            skips_backup: self.skip_backup,
+            note: &self.note.note,
             workstation: &ThisMachine::default(),
-            on_outcome: &on_outcome,
+            on_outcome: &|service, outcome| printer.add(service, outcome),
         };
-        let failed = up.run(&connection.client()?, &Stderr, project).await?;
-        if connection.output == Output::Json {
-            output::json(&serde_json::json!({ "services": documents.take() }));
+        let client = connection.client()?;
+        if self.dry_run {
+            printer.print_plan(&up.check(&client, &Stderr, project).await?);
+            return Ok(0);
         }
-        if failed.is_empty() {
-            return Ok(());
+        printer.finish(up.run(&client, &Stderr, project).await?, format!("project {name} is not up to date"))
+    }
+}
+
+#[derive(Args)]
+pub(crate) struct Revert {
+    /// Only show what would change
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    note: Note,
+}
+
+impl Revert {
+    /// Returns the exit status.
+    pub(super) async fn run(&self, source: &Source, connection: &Connection) -> Result<i32, Failure> {
+        let (mut cluster, project) = source.open(connection).await?;
+        let printer = Printer::new(connection.output);
+        if self.dry_run {
+            printer.print_plan(&cluster.check_revert().await?);
+            return Ok(0);
         }
-        Err(Failure::Refused(format!("project {name} is not up to date: {}", failed.join("; "))))
+        let prefix = cluster.job_of("");
+        let on_outcome = |job: &str, outcome: &Outcome| {
+            let written = project.iter().flat_map(|it| it.services().filter(|(name, _)| it.job_of(name) == job)).next();
+            printer.add(written.map_or(job.strip_prefix(&prefix).unwrap_or(job), |(name, _)| name), outcome);
+        };
+        let deployed = cluster.revert(project.as_ref(), &self.note.note, &on_outcome).await?;
+        printer.finish(deployed, format!("project {} is not reverted", cluster.project))
+    }
+}
+
+#[derive(Serialize)]
+struct DeployView<'a> {
+    deploy: Option<&'a str>,
+    changes: Vec<ChangeView<'a>>,
+    services: BTreeMap<String, Value>,
+}
+
+#[derive(Serialize)]
+struct ChangeView<'a> {
+    job: &'a str,
+    action: &'static str,
+    changes: &'a [String],
+}
+
+/// Prints the outcome of each service when it is known, or with `-o json` all in one document.
+struct Printer {
+    output: Output,
+    documents: RefCell<BTreeMap<String, Value>>,
+}
+
+impl Printer {
+    fn new(output: Output) -> Self {
+        Self { output, documents: RefCell::default() }
+    }
+
+    fn add(&self, service: &str, outcome: &Outcome) {
+        if self.output == Output::Json {
+            self.documents.borrow_mut().insert(service.into(), change::document(outcome));
+        } else {
+            change::print(self.output, outcome);
+        }
+    }
+
+    fn print_document(&self, deploy: Option<&str>, changes: &[Change]) {
+        let changes = changes.iter().map(|it| ChangeView { job: &it.job, action: it.action.name(), changes: &it.keys });
+        output::view(&DeployView { deploy, changes: changes.collect(), services: self.documents.take() });
+    }
+
+    fn print_plan(&self, changes: &[Change]) {
+        if self.output == Output::Json {
+            return self.print_document(None, changes);
+        }
+        let rows = changes.iter().map(|it| vec![it.job.clone(), it.action.name().into(), it.keys.join(" ")]);
+        output::table(self.output, &["JOB", "ACTION", "CHANGES"], &Vec::from_iter(rows));
+    }
+
+    /// Returns the exit status. `what` begins the message of a failure.
+    fn finish(&self, Deployed { deploy, is_superseded, result }: Deployed<Done>, what: String) -> Result<i32, Failure> {
+        if self.output == Output::Json
+            && let Ok(done) = &result
+        {
+            self.print_document(deploy.as_deref(), &done.changes);
+        }
+        if is_superseded {
+            return Ok(SUPERSEDED);
+        }
+        let Done { failures, .. } = result?;
+        if failures.is_empty() { Ok(0) } else { Err(Failure::Refused(format!("{what}: {}", failures.join("; ")))) }
     }
 }

@@ -3,7 +3,8 @@
 use cairn_jobs::deploy::result_text;
 use cairn_model::limits::DEPLOYS_KEPT;
 use cairn_model::proto::v1::{Deploy, DeployState, ListDeploys};
-use cairn_model::rules::{deploy, format};
+use cairn_model::rules::{deploy, format, namespace};
+use cairn_operate::compose::plan::project_of;
 use cairn_operate::deploy::find;
 use cairn_operate::job::POLL_INTERVAL;
 use clap::{Args, Subcommand};
@@ -83,6 +84,7 @@ impl DeployCommand {
 fn row(deploy: &Deploy) -> Vec<String> {
     let subject = match &deploy.change {
         Some(change) => format!("job {}", change.job),
+        None if let Some(project) = project_of(namespace::split(&deploy.folder).1) => format!("project {project}"),
         None => format!("folder {}", deploy.folder),
     };
     let texts = [&deploy.author, &subject, &deploy.note, deploy.state().name(), &result_text(deploy)];

@@ -19,7 +19,7 @@ use crate::job::difference::changed_keys;
 use crate::workstation::LocalJob;
 use crate::{Failure, job};
 
-/// What an apply does with a job.
+/// What a deploy does with a job.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Action {
     /// The job is as its file says.
@@ -52,7 +52,7 @@ impl Action {
         }
     }
 
-    fn of(spec: &JobSpec, stored: &GetJobReply) -> Self {
+    pub(crate) fn of(spec: &JobSpec, stored: &GetJobReply) -> Self {
         let Some(job) = stored.job.as_ref().filter(|job| !job.removed) else { return Self::Create };
         let is_under_way = match &spec.service {
             Some(service) => job.good_version != job.version && (service.count > 0 || service.on_all_workers),

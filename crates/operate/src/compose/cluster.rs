@@ -10,12 +10,12 @@ use cairn_compose::volumes::Held;
 use cairn_jobs::progress::Progress;
 use cairn_jobs::status::{Health, health};
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{self, JobSpec, PutProject, Task, Volume};
+use cairn_model::proto::v1::{self, JobSpec, PutProject, StopJob, Task, Volume};
 use cairn_model::rules::job::check_name;
 use cairn_model::rules::route::options_of as options;
 use cairn_model::rules::task::is_ended;
 use cairn_model::rules::{format, namespace};
-use cairn_sdk::client::Client;
+use cairn_sdk::client::{Client, ClientError};
 
 use crate::Failure;
 use crate::job::{self, POLL_INTERVAL};
@@ -39,6 +39,10 @@ pub struct Cluster<'a> {
     pub(super) stored_row: Option<v1::Project>,
     /// It is before [`format::PROJECTS`].
     is_old: bool,
+    /// It is in [`format::PLANNED_DEPLOYS`] or later.
+    pub(super) has_history: bool,
+    /// The id of the stored deploy that its changes belong to; empty if there is none.
+    pub(super) deploy: String,
 }
 
 impl<'a> Cluster<'a> {
@@ -47,11 +51,7 @@ impl<'a> Cluster<'a> {
         check_name("project", project).map_err(Failure::usage)?;
         let namespace = namespace::of(&client.qualified(project)).to_owned();
         let client = client.in_namespace(&namespace);
-        let specs = job::all(&client).await?.into_iter().flat_map(|summary| summary.spec);
-        let jobs = specs
-            .filter(|it| namespace::of(&it.name) == namespace)
-            .map(|it| (namespace::split(&it.name).1.into(), it))
-            .collect();
+        let jobs = jobs_of(&client, &namespace).await?;
         if client.is_before(format::CONTAINER_NETWORKS).await? {
             return Err(Failure::Refused(format!(
                 "Compose needs format {} of the state: upgrade all members",
@@ -59,11 +59,32 @@ impl<'a> Cluster<'a> {
             )));
         }
         let is_old = client.is_before(format::PROJECTS).await?;
+        let has_history = !client.is_before(format::PLANNED_DEPLOYS).await?;
         let stored_row = if is_old { None } else { client.get_project(project).await? };
         let row = stored_row.clone().unwrap_or(v1::Project { name: client.qualified(project), ..Default::default() });
-        let mut cluster = Self { progress, client, project: project.into(), namespace, jobs, row, stored_row, is_old };
+        let mut cluster = Self {
+            progress,
+            client,
+            project: project.into(),
+            namespace,
+            jobs,
+            row,
+            stored_row,
+            is_old,
+            has_history,
+            deploy: String::new(),
+        };
         cluster.row.ignores_restart |= is_old || cluster.stored_row.is_none() && cluster.own().next().is_some();
         Ok(cluster)
+    }
+
+    /// Reads the jobs and the project's history again.
+    pub(super) async fn refresh(&mut self) -> Result<(), Failure> {
+        self.jobs = jobs_of(&self.client, &self.namespace).await?;
+        if self.has_history {
+            self.row.checkpoints = self.client.get_project(&self.project).await?.unwrap_or_default().checkpoints;
+        }
+        Ok(())
     }
 
     /// The job of a service.
@@ -88,9 +109,27 @@ impl<'a> Cluster<'a> {
                 || self.own().filter_map(|(_, spec)| options(spec)?.image()).any(|used| used.name == image.name)
         });
         if !self.is_old && self.stored_row.as_ref() != Some(&row) {
-            self.client.execute(Kind::PutProject(PutProject { project: Some(row), ..PutProject::default() })).await?;
+            self.update_row(|stored| {
+                stored.has_docker_defaults = row.has_docker_defaults;
+                stored.ignores_restart = row.ignores_restart;
+                stored.images = row.images;
+            })
+            .await?;
         }
         Ok(())
+    }
+
+    /// Changes the row as it is now, because other commands write other parts of it.
+    pub(super) async fn update_row(&self, change: impl FnOnce(&mut v1::Project)) -> Result<(), ClientError> {
+        let stored = self.client.get_project(&self.project).await?;
+        let mut row = stored.clone().unwrap_or_else(|| self.row.clone());
+        change(&mut row);
+        if stored.as_ref() == Some(&row) { Ok(()) } else { self.put_row(row, false).await }
+    }
+
+    pub(super) async fn put_row(&self, row: v1::Project, deletes: bool) -> Result<(), ClientError> {
+        let deploy = if self.has_history { self.deploy.clone() } else { String::new() };
+        self.client.execute(Kind::PutProject(PutProject { project: Some(row), deletes, deploy })).await.map(drop)
     }
 
     /// The project's jobs.
@@ -210,7 +249,8 @@ impl<'a> Cluster<'a> {
     pub(super) async fn stop(&self, jobs: &[String], removes: bool) -> Result<(), Failure> {
         for name in jobs {
             if self.client.get_job(name).await?.job.is_some() {
-                self.client.stop_job(name, removes).await?;
+                let stop = StopJob { name: name.clone(), remove: removes, suspend: false, deploy: self.deploy.clone() };
+                self.client.stop_job_with(stop).await?;
             }
         }
         for name in jobs {
@@ -241,4 +281,12 @@ impl<'a> Cluster<'a> {
         }
         Ok(())
     }
+}
+
+async fn jobs_of(client: &Client, within: &str) -> Result<BTreeMap<String, JobSpec>, Failure> {
+    let specs = job::all(client).await?.into_iter().flat_map(|summary| summary.spec);
+    Ok(specs
+        .filter(|it| namespace::of(&it.name) == within)
+        .map(|it| (namespace::split(&it.name).1.into(), it))
+        .collect())
 }

@@ -17,7 +17,7 @@ use crate::job::put::Put;
 use crate::{Failure, Workstation};
 
 /// Jobs in groups, each after those that it depends on. Without a file, those with volumes come first.
-fn stages(cluster: &Cluster<'_>, project: Option<&Project>, mut left: Vec<String>) -> Vec<Vec<String>> {
+pub(super) fn stages(cluster: &Cluster<'_>, project: Option<&Project>, mut left: Vec<String>) -> Vec<Vec<String>> {
     let has_volumes = |job: &String| options_of(&cluster.jobs[job]).is_some_and(|options| !options.volumes.is_empty());
     let needs = |job: &String, other: &String| {
         let Some(project) = project else { return !has_volumes(job) && has_volumes(other) };

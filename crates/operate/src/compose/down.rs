@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 use cairn_compose::binds::BOUND;
 use cairn_compose::volumes::{EXTERNAL, Held};
 use cairn_jobs::{note, warning};
-use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{self, JobSpec, PutProject, Volume};
+use cairn_model::proto::v1::{self, DeployState, JobSpec, Volume};
+use cairn_model::rules::restore::IS_HELD;
 use cairn_model::rules::route::options_of as options;
 use cairn_model::rules::volume::sharing::owners_of_job;
 
 use super::Cluster;
 use super::secrets::Secrets;
 use crate::Failure;
+use crate::deploy::{Deployed, Record, unless};
 use crate::volume::backups;
 
 /// What was taken down.
@@ -25,7 +26,20 @@ pub struct Down {
 
 impl Cluster<'_> {
     /// Removes the project's jobs and secrets. With `forgets`, the project also loses its defaults and its images.
-    pub async fn down(&self, deletes_volumes: bool, forgets: bool) -> Result<Down, Failure> {
+    pub async fn down(&mut self, deletes_volumes: bool, forgets: bool) -> Result<Deployed<Down>, Failure> {
+        let record = self.begin_deploy(&[], "").await?;
+        let down = async {
+            record.take_over().await?;
+            // An older deploy may have added jobs until now.
+            self.refresh().await?;
+            unless(record.until_ended(), self.remove_all(&record, deletes_volumes, forgets)).await
+        };
+        let down = down.await;
+        let words = if deletes_volumes { "down, with its volumes" } else { "down" };
+        Ok(record.finish(down, |_| DeployState::Succeeded, |_, _| words.into()).await)
+    }
+
+    async fn remove_all(&self, record: &Record<'_>, deletes_volumes: bool, forgets: bool) -> Result<Down, Failure> {
         let secrets = Secrets::plan(&self.client, self.secrets_prefixes(), &[]).await?;
         let jobs: Vec<String> = self.own().map(|(name, _)| name.clone()).collect();
         // Databases go last, so that their clients can finish.
@@ -40,6 +54,8 @@ impl Cluster<'_> {
             self.back_up(backed_up).await;
             self.remove(&jobs).await?;
         }
+        // The cluster refuses a superseded deploy's changes of jobs, but not its deletions of secrets and volumes.
+        record.check_running().await?;
         secrets.prune(&self.client, jobs.iter()).await?;
         let mut own = self.volumes().await?;
         own.retain(|(job, volume)| volume.project == self.project || jobs.contains(job));
@@ -82,6 +98,12 @@ impl Cluster<'_> {
 
     /// The next `up` may be an upgrade, and has no job whose backup could precede it. A failure does not stop `down`.
     async fn back_up(&self, volumes: Vec<Volume>) {
+        if let Some(volume) = volumes.first()
+            && self.client.get_job(&volume.job).await.is_ok_and(|reply| reply.is_held)
+        {
+            warning!(self.progress, "no backup precedes the next up, because {IS_HELD}");
+            return;
+        }
         let workers = self.client.list_workers().await.unwrap_or_default();
         for volume in volumes {
             let owner = volume.owner();
@@ -112,17 +134,21 @@ impl Cluster<'_> {
         })
     }
 
-    /// Deletes the project's row if nothing needs it. With `forgets`, its defaults and images count for nothing.
+    /// Deletes the project's history, and its row if nothing needs that. With `forgets`, its defaults and images count for
+    /// nothing.
     async fn forget(&self, forgets: bool, has_data: bool) -> Result<(), Failure> {
         let Some(stored) = &self.stored_row else { return Ok(()) };
         if !forgets && (has_data || stored.has_docker_defaults || !stored.images.is_empty()) {
-            return Ok(());
+            let clear = |row: &mut v1::Project| {
+                row.checkpoints.clear();
+                row.is_unsettled = false;
+                row.unconfirmed_drops.clear();
+            };
+            return self.update_history(clear).await;
         }
         // Volumes without a row would be taken for those of a project of 0.4.
-        let row = v1::Project { has_docker_defaults: false, images: Vec::new(), ..stored.clone() };
-        self.client
-            .execute(Kind::PutProject(PutProject { project: Some(row), deletes: !has_data, deploy: String::new() }))
-            .await?;
-        Ok(())
+        let row =
+            v1::Project { name: stored.name.clone(), ignores_restart: stored.ignores_restart, ..Default::default() };
+        Ok(self.put_row(row, !has_data).await?)
     }
 }

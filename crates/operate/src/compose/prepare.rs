@@ -12,14 +12,18 @@ use cairn_jobs::status::newest;
 use cairn_model::error::Context as _;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{self, JobSpec, SharedDirectory, TaskOptions};
+use cairn_model::proto::v1::{self, JobSpec, SharedDirectory, TaskOptions, UnconfirmedDrop};
 use cairn_model::rules::backup::job_of;
 use cairn_model::rules::route::options_of;
 use cairn_model::rules::volume::sharing;
 use cairn_sdk::client::Client;
 
+use super::omissions::{self, Planned};
+use super::plan::Change;
+use super::ports::Handover;
 use super::secrets::Secrets;
 use super::{Cluster, parse};
+use crate::apply::Action;
 use crate::job::POLL_INTERVAL;
 use crate::{Failure, Workstation};
 
@@ -44,6 +48,41 @@ pub struct Choices<'a> {
     pub scale: &'a [(String, u32)],
     /// Reports what the file means otherwise than under Docker.
     pub warns: bool,
+}
+
+/// The jobs of some services, which have passed every check.
+pub struct Checked {
+    /// One for each service, ready to be put.
+    pub jobs: Vec<PlannedJob>,
+    /// The jobs that have no service, and are to be removed.
+    pub(super) removed: Vec<String>,
+    pub(super) secrets: Secrets,
+    /// See [`Preparation::early_volumes`].
+    early: BTreeMap<String, usize>,
+}
+
+/// A service's job, and how it is put.
+pub struct PlannedJob {
+    /// Its name includes its namespace.
+    pub spec: JobSpec,
+    /// The count is only that of a new service.
+    pub(super) keeps_count: bool,
+    pub(super) change: Change,
+    pub(super) skips_backup: bool,
+    pub(super) handover: Handover,
+}
+
+impl Checked {
+    pub(super) fn changes(&self) -> Vec<Change> {
+        let removals = self.removed.iter().map(|job| Change::removal(job));
+        self.jobs.iter().map(|job| job.change.clone()).chain(removals).collect()
+    }
+
+    /// The project's jobs as they will be.
+    pub(super) fn planned<'a>(&'a self, cluster: &'a Cluster<'_>) -> Planned<'a> {
+        let kept = cluster.own().filter(|(name, _)| !self.removed.contains(name)).map(|(name, spec)| (&**name, spec));
+        kept.chain(self.jobs.iter().map(|job| (&*job.change.job, &job.spec))).collect()
+    }
 }
 
 /// A project's files, and what the cluster has of it.
@@ -94,13 +133,20 @@ impl<'a> Preparation<'a> {
         Ok(imports)
     }
 
-    /// Returns the jobs of some services, ready to be put.
+    /// Checks the jobs of some services, and stores what they need. It asks for no confirmation, and stores no deploy.
     pub async fn prepare(
         &mut self,
         services: &[Service],
         imports: &BTreeMap<String, Directories>,
-    ) -> Result<(Vec<JobSpec>, Secrets), Failure> {
-        let (client, progress) = (&self.cluster.client.clone(), self.cluster.progress);
+    ) -> Result<Checked, Failure> {
+        let checked = self.check(services, true).await?;
+        self.commit(&checked, imports, &[]).await?;
+        Ok(checked)
+    }
+
+    /// Changes nothing in the cluster, but with `uploads` gives it the jobs' blobs.
+    pub(super) async fn check(&mut self, services: &[Service], uploads: bool) -> Result<Checked, Failure> {
+        let client = &self.cluster.client.clone();
         let orphans = self.cluster.orphans(&self.project);
         let early = self.early_volumes(services)?;
         for service in services {
@@ -108,11 +154,30 @@ impl<'a> Preparation<'a> {
             checked.map_err(|why| Failure::Refused(format!("service {}: {why}", service.name)))?;
         }
         let secrets = Secrets::plan(client, self.cluster.secrets_prefixes(), services).await?;
-        let removed = if self.removes_orphans { &orphans[..] } else { &[] };
-        let specs = self.specify(services, &secrets, removed).await?;
+        let removed = if self.removes_orphans { orphans } else { Vec::new() };
+        let jobs = self.specify(services, &secrets, &removed, uploads).await?;
+        Ok(Checked { jobs, removed, secrets, early })
+    }
 
+    /// Does all that comes before the puts. What they drop becomes a problem, unless it is among `confirmed`.
+    pub(super) async fn commit(
+        &mut self,
+        checked: &Checked,
+        imports: &BTreeMap<String, Directories>,
+        confirmed: &[UnconfirmedDrop],
+    ) -> Result<(), Failure> {
+        let (client, progress) = (&self.cluster.client.clone(), self.cluster.progress);
+        let Checked { jobs, removed, secrets, early } = checked;
+        let specs = Vec::from_iter(jobs.iter().map(|job| job.spec.clone()));
         // An interrupted copy must not leave the next up with other defaults.
         self.cluster.remember(&self.project).await?;
+        let drops = omissions::drops(&self.cluster, &checked.planned(&self.cluster));
+        let note_drops = |row: &mut v1::Project| {
+            row.unconfirmed_drops.retain(|drop| !drops.contains(drop));
+            row.unconfirmed_drops.extend(drops.iter().cloned());
+            row.unconfirmed_drops.retain(|drop| !confirmed.contains(drop));
+        };
+        self.cluster.update_history(note_drops).await?;
         for (owner, directories) in imports {
             let worker = match imports::linked_home(directories, &self.all, &self.setting.stored) {
                 None => best_worker(client, owner, &specs).await?,
@@ -139,24 +204,31 @@ impl<'a> Preparation<'a> {
         secrets.store(client, progress).await?;
         self.cluster.remove(removed).await?;
         for (owner, at) in early {
-            create_volume(&self.cluster, job_of(&owner), &specs[at]).await?;
+            create_volume(&self.cluster, job_of(owner), &specs[*at]).await?;
         }
-        Ok((specs, secrets))
+        Ok(())
     }
 
-    /// Builds, pins and checks each job, and uploads its files.
+    /// Builds, pins and checks each job.
     async fn specify(
         &mut self,
         services: &[Service],
         secrets: &Secrets,
         removed: &[String],
-    ) -> Result<Vec<JobSpec>, Failure> {
+        uploads: bool,
+    ) -> Result<Vec<PlannedJob>, Failure> {
         let (client, progress) = (&self.cluster.client.clone(), self.cluster.progress);
         let (project, workstation) = (&self.project, self.workstation);
-        let read = |it| {
-            parse(workstation, it, &job_file::text(it, &project.name, &project.dir, &secrets.places), &project.dir)
-        };
-        let files = services.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+        let mut files = Vec::new();
+        for service in services {
+            let stored = self.cluster.jobs.get(&service.job).cloned().unwrap_or_default();
+            let mut service = service.clone();
+            omissions::keep_routes(progress, &mut service, &stored);
+            let text = job_file::text(&service, &project.name, &project.dir, &secrets.places);
+            let mut local = parse(workstation, &service, &text, &project.dir)?;
+            omissions::keep_backup(progress, &service, &mut local.draft.spec, &stored);
+            files.push(local);
+        }
         // A service may run the image that another builds.
         let images = BTreeSet::from_iter(services.iter().map(|service| service.keys["image"]["name"].as_str()));
         for service in self.all.iter().filter(|service| images.contains(&service.keys["image"]["name"].as_str())) {
@@ -164,7 +236,7 @@ impl<'a> Preparation<'a> {
                 workstation.build(builder, arguments).context(|| format!("build the service {}", service.name))?;
             }
         }
-        let mut specs = Vec::new();
+        let mut jobs = Vec::new();
         for (service, mut local) in services.iter().zip(files) {
             local.draft.qualify(&self.cluster.namespace)?;
             let policy =
@@ -196,15 +268,22 @@ impl<'a> Preparation<'a> {
                 &spec,
                 policy.is_some() || images::is_built(service),
             );
-            specs.push(spec);
+            let mut change = Change::of(&service.job, &spec, &stored);
+            if service.runs_once && spec.schedule.is_empty() && change.action == Action::Keep {
+                change.action = Action::Start;
+            }
+            let keeps_count = local.draft.keeps_count;
+            jobs.push(PlannedJob { spec, keeps_count, change, skips_backup: false, handover: Handover::default() });
             // The next service then pulls no layer again.
-            crate::workstation::upload(client, progress, &sources).await?;
+            if uploads {
+                crate::workstation::upload(client, progress, &sources).await?;
+            }
         }
 
-        if let Some(why) = crate::route::conflict(specs.iter()) {
+        if let Some(why) = crate::route::conflict(jobs.iter().map(|job| &job.spec)) {
             return Err(Failure::Refused(format!("{why}; nothing is changed")));
         }
-        Ok(specs)
+        Ok(jobs)
     }
 
     /// The new volumes that their owners would create too late, each with the index of a service that mounts it.
@@ -289,7 +368,7 @@ async fn create_volume(cluster: &Cluster<'_>, name: &str, user: &JobSpec) -> Res
         options.volumes = own.map(|shared| shared.name).collect();
     }
     note!(cluster.progress, "creating the volume of {name}/0");
-    client.put_job(spec, None).await?;
+    client.put_job_within(spec, None, &cluster.deploy).await?;
     let mut why = "no worker has started it; see: cairn job plan".to_owned();
     for _ in 0..CREATION_POLLS {
         let attempts = client.get_job(name).await?.instances.into_iter().flat_map(|task| task.attempts);

@@ -18,8 +18,8 @@ use crate::Failure;
 const SEAL: &str = "`x-cairn-seal-secrets: true`";
 
 /// The places of a project's secrets, old and new.
-#[derive(Default)]
-pub struct Secrets {
+#[derive(Clone, Default)]
+pub(super) struct Secrets {
     prefixes: Prefixes,
     /// The place of each secret.
     pub(super) places: BTreeMap<String, String>,

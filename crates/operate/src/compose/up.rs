@@ -3,22 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_compose::application::select;
-use cairn_compose::{Project, Service, imports, volumes};
+use cairn_compose::imports::{self, Directories};
+use cairn_compose::{Project, Service, volumes};
+use cairn_jobs::change::keep_count;
 use cairn_jobs::progress::Progress;
 use cairn_jobs::{note, warning};
-use cairn_model::proto::v1::{self, JobSpec, RunPhase};
-use cairn_model::rules::backup::job_of;
+use cairn_model::proto::v1::{self, RunPhase, UnconfirmedDrop};
+use cairn_model::rules::format;
 use cairn_model::rules::route::options_of;
 use cairn_model::rules::service::is_alike;
 use cairn_sdk::client::{Client, ClientError};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use super::Cluster;
-use super::prepare::{Choices, Preparation};
-use crate::job::Outcome;
+use super::plan::{self, Change};
+use super::ports::Handover;
+use super::prepare::{Checked, Choices, PlannedJob, Preparation};
+use super::{Cluster, Done, backups, history, omissions};
+use crate::deploy::{Deployed, Record, Tracking, unless};
 use crate::job::put::Put;
-use crate::volume::backups;
+use crate::job::{self, Outcome};
 use crate::{Failure, Workstation};
 
 /// How a project is brought up.
@@ -29,94 +33,198 @@ pub struct Up<'a> {
     pub no_deps: bool,
     /// Also replaces the instances of the named services that are unchanged.
     pub force_recreate: bool,
+    /// Confirms that routes and backups are dropped, also those that earlier deploys have dropped.
+    pub confirms_drops: bool,
+    /// An unset variable in a route or a backup is an error, and so is a drop that is not confirmed.
+    pub is_strict: bool,
+    /// No backup precedes an update.
+    pub skips_backup: bool,
+    /// The text that is stored with the deploy.
+    pub note: &'a str,
     /// The machine that has the project's files.
     pub workstation: &'a dyn Workstation,
     /// Receives the outcome of each service, by its name, as soon as that is known.
     pub on_outcome: &'a dyn Fn(&str, &Outcome),
 }
 
-impl Up<'_> {
-    /// Returns what has failed once the checks had passed.
+/// A deploy that has passed its checks.
+struct Plan {
+    services: Vec<Service>,
+    imports: BTreeMap<String, Directories>,
+    checked: Checked,
+}
+
+impl<'a> Up<'a> {
+    /// Returns what [`Self::run`] would do. It builds the images, and changes nothing in the cluster.
+    pub async fn check(
+        &self,
+        client: &Client,
+        progress: &'a dyn Progress,
+        project: Project,
+    ) -> Result<Vec<Change>, Failure> {
+        let mut preparation = self.read(client, progress, project).await?;
+        let Plan { checked, .. } = self.plan(&mut preparation, false).await?;
+        let drops = self.allowed_drops(&preparation.cluster, &checked)?;
+        if !drops.is_empty() {
+            warning!(progress, "this would end {}", omissions::describe(&drops));
+        }
+        Ok(checked.changes())
+    }
+
+    /// Brings the project up. It fails only if no deploy has begun.
     pub async fn run(
         &self,
         client: &Client,
-        progress: &dyn Progress,
+        progress: &'a dyn Progress,
+        project: Project,
+    ) -> Result<Deployed<Done>, Failure> {
+        let mut preparation = self.read(client, progress, project).await?;
+        let record = preparation.cluster.begin_deploy(self.choices.services, self.note).await?;
+        let done = async {
+            let plan = self.plan(&mut preparation, true).await?;
+            plan::announce(progress, &plan.checked.changes());
+            let confirmed = self.confirm(&preparation.cluster, &plan.checked)?;
+            record.take_over().await?;
+            unless(record.until_ended(), self.execute(&mut preparation, &record, plan, &confirmed)).await
+        };
+        let done = done.await;
+        Ok(record.finish(done, Done::state, |done, _| done.summary()).await)
+    }
+
+    async fn read(
+        &self,
+        client: &Client,
+        progress: &'a dyn Progress,
         mut project: Project,
-    ) -> Result<Vec<String>, Failure> {
+    ) -> Result<Preparation<'a>, Failure> {
         project.activate(self.choices.services)?;
         let cluster = Cluster::read(client, progress, &project.name).await?;
-        let mut preparation = Preparation::new(cluster, self.workstation, project, &self.choices).await?;
+        Preparation::new(cluster, self.workstation, project, &self.choices).await
+    }
+
+    async fn plan(&self, preparation: &mut Preparation<'_>, uploads: bool) -> Result<Plan, Failure> {
         let imports = preparation.plan_volumes(&select(&preparation.all, self.choices.services, self.no_deps))?;
         let services = select(&preparation.all, self.choices.services, self.no_deps);
-        warn(&preparation, &services);
-        let (specs, secrets) = preparation.prepare(&services, &imports).await?;
+        if self.is_strict {
+            omissions::refuse_unset(&services)?;
+        }
+        warn(preparation, &services);
+        let mut checked = preparation.check(&services, uploads).await?;
+        let cluster = &preparation.cluster;
+        omissions::warn_of_unprotected(cluster.progress, &services, &checked.planned(cluster));
+        for job in &mut checked.jobs {
+            let waits = job.spec.backup.as_ref().is_some_and(|policy| policy.precedes_updates);
+            job.skips_backup = self.skips_backup && waits;
+            if job.skips_backup && !cluster.has_history {
+                let format = format::PLANNED_DEPLOYS;
+                return Err(Failure::Refused(format!(
+                    "--skip-backup needs format {format} of the state: upgrade all members"
+                )));
+            }
+        }
+        Ok(Plan { services, imports, checked })
+    }
+
+    /// The routes and the backups that the deploy ends.
+    fn allowed_drops(&self, cluster: &Cluster<'_>, checked: &Checked) -> Result<Vec<UnconfirmedDrop>, Failure> {
+        let drops = omissions::drops(cluster, &checked.planned(cluster));
+        if self.is_strict && !self.confirms_drops && !drops.is_empty() {
+            return Err(Failure::Refused(format!(
+                "this would end {}, so nothing is changed. Check that no file is missing; to confirm it, add --yes",
+                omissions::describe(&drops)
+            )));
+        }
+        Ok(drops)
+    }
+
+    /// Returns the drops that the user has confirmed.
+    fn confirm(&self, cluster: &Cluster<'_>, checked: &Checked) -> Result<Vec<UnconfirmedDrop>, Failure> {
+        let drops = self.allowed_drops(cluster, checked)?;
+        if self.confirms_drops {
+            return Ok([drops, cluster.row.unconfirmed_drops.clone()].concat());
+        }
+        if drops.is_empty() {
+            return Ok(drops);
+        }
+        let what = omissions::describe(&drops);
+        match self.workstation.ask(&format!("This ends {what}. Continue?")) {
+            Some(true) => Ok(drops),
+            Some(false) => Err(Failure::Refused(format!("the end of {what} is not confirmed; nothing is changed"))),
+            None => {
+                warning!(cluster.progress, "this ends {what}, which is a problem until: cairn compose up --yes");
+                Ok(Vec::new())
+            }
+        }
+    }
+
+    async fn execute(
+        &self,
+        preparation: &mut Preparation<'_>,
+        record: &Record<'_>,
+        plan: Plan,
+        confirmed: &[UnconfirmedDrop],
+    ) -> Result<Done, Failure> {
+        let Plan { mut services, imports, mut checked } = plan;
+        // An older deploy may have changed jobs since they were compared. From here on it cannot.
+        let compared = preparation.cluster.jobs.clone();
+        preparation.cluster.refresh().await?;
+        let cluster = &preparation.cluster;
+        self.allowed_drops(cluster, &checked)?;
+        let changes = checked.changes();
+        let is_overtaken = cluster.own().any(|(name, spec)| compared.get(name) != Some(spec));
+        if is_overtaken || changes.iter().any(Change::is_redefinition) {
+            preparation.cluster.remember(&preparation.project).await?;
+            let present = cluster.checkpoint().await?;
+            cluster.update_history(|row| history::begin_change(row, present)).await?;
+        }
+        for at in 0..services.len() {
+            let handover = Handover::find(cluster, &services[at].job, &checked.planned(cluster)).await?;
+            handover.order(&mut services, at);
+            checked.jobs[at].handover = handover;
+        }
+        preparation.commit(&checked, &imports, confirmed).await?;
+        if !self.skips_backup {
+            backups::precede_updates(preparation, &services, &checked).await?;
+        }
 
         let cluster = &preparation.cluster;
-        back_up_what_updates_use(&preparation, &services, &specs).await?;
-        let mut failed = run_all(cluster, self.on_outcome, &services, &specs).await?;
-        for (service, spec) in services.iter().zip(&specs).filter(|_| self.force_recreate) {
+        let mut failures = run_all(cluster, self.on_outcome, &services, &checked.jobs).await?;
+        if self.force_recreate && failures.is_empty() {
+            failures.extend(self.recreate(cluster, &services, &checked.jobs).await?);
+        }
+        record.check_running().await?;
+        checked.secrets.clone().prune(&cluster.client, cluster.own().map(|(name, _)| name)).await?;
+        if failures.is_empty() {
+            let planned = checked.planned(cluster);
+            let settle = |row: &mut v1::Project| {
+                row.is_unsettled = false;
+                row.unconfirmed_drops.retain(|drop| omissions::is_missing(drop, &planned));
+            };
+            cluster.update_history(settle).await?;
+        }
+        Ok(Done { changes, failures })
+    }
+
+    /// Replaces the instances of the named services that were unchanged. Returns the first failure.
+    async fn recreate(
+        &self,
+        cluster: &Cluster<'_>,
+        services: &[Service],
+        jobs: &[PlannedJob],
+    ) -> Result<Option<String>, Failure> {
+        for (service, PlannedJob { spec, .. }) in services.iter().zip(jobs) {
             let is_named = self.choices.services.is_empty() || self.choices.services.contains(&service.name);
             let is_unchanged = cluster.jobs.get(&service.job).is_some_and(|before| is_alike(before, spec));
             let runs = cluster.client.get_job(&spec.name).await?.job.is_some_and(|job| !job.stopped);
-            if failed.is_empty() && is_named && is_unchanged && runs && !service.runs_once {
-                let report = crate::job::verbs::restart(&cluster.client, progress, &spec.name).await?;
-                failed.extend((!report.is_success()).then_some(report.to_string()));
+            if is_named && is_unchanged && runs && !service.runs_once {
+                let outcome = job::verbs::restart(&cluster.client, cluster.progress, &spec.name).await?;
+                if !outcome.is_success() {
+                    return Ok(Some(outcome.to_string()));
+                }
             }
         }
-        secrets.prune(&cluster.client, cluster.own().map(|(name, _)| name)).await?;
-        Ok(failed)
+        Ok(None)
     }
-}
-
-/// An application migrates its database, and a sharer its owner's files. So those get the backup that they ask for before
-/// their own updates.
-async fn back_up_what_updates_use(
-    preparation: &Preparation<'_>,
-    services: &[Service],
-    specs: &[JobSpec],
-) -> Result<(), Failure> {
-    let Preparation { cluster, setting, all, .. } = preparation;
-    let progress = cluster.progress;
-    let is_updated =
-        |(it, spec): &(&Service, &JobSpec)| cluster.jobs.get(&it.job).is_some_and(|old| !is_alike(old, spec));
-    let updated =
-        Vec::from_iter(services.iter().zip(specs).filter(is_updated).map(|(service, _)| service.name.clone()));
-    if updated.is_empty() {
-        return Ok(());
-    }
-    let used = select(all, &updated, false);
-    let mut jobs =
-        BTreeSet::from_iter(used.iter().flat_map(|service| service.owners.values()).map(|owner| job_of(owner)));
-    jobs.retain(|job| {
-        let policy = cluster.jobs.get(*job).and_then(|spec| spec.backup.as_ref());
-        // The cluster backs up those that are updated themselves, but holds back no other service for that.
-        let is_updated = updated.iter().any(|name| cluster.job_of(name) == *job);
-        let writes_early = |other: &Service| {
-            let mounts_it = other.job != *job && other.owners.values().any(|owner| job_of(owner) == *job);
-            mounts_it && (other.runs_once || updated.contains(&other.name))
-        };
-        policy.is_some_and(|policy| policy.precedes_updates) && (!is_updated || services.iter().any(writes_early))
-    });
-    for service in services
-        .iter()
-        .filter(|it| !jobs.is_empty() && updated.contains(&it.name) && it.extension.contains_key("backup"))
-    {
-        if cluster.client.get_job(&service.job).await?.job.is_some_and(|job| !job.stopped) {
-            warning!(
-                progress,
-                "{0} may write between these backups; for one moment of all, first: cairn compose stop {0}",
-                service.name
-            );
-        }
-    }
-    for held in setting.stored.volumes.iter().filter(|held| held.is_own && jobs.contains(job_of(&held.owner))) {
-        note!(progress, "backing {} up before the update of {}", held.owner, updated.join(", "));
-        let stored = backups::store(&cluster.client, progress, &cluster.client.qualified(&held.owner), false).await;
-        stored.map_err(|failure| {
-            failure.about(format_args!("no service is updated or started, because {} has no backup", held.owner))
-        })?;
-    }
-    Ok(())
 }
 
 /// Warns of what is left behind, and of neighbours.
@@ -154,16 +262,30 @@ fn warn(preparation: &Preparation<'_>, services: &[Service]) {
     }
 }
 
-async fn deploy(client: &Client, progress: &dyn Progress, spec: &JobSpec) -> Result<Outcome, Failure> {
-    let earlier = client.get_job(&spec.name).await?.runs.pop().filter(|it| it.phase() == RunPhase::Running);
+async fn deploy(cluster: &Cluster<'_>, planned: &PlannedJob) -> Result<Outcome, Failure> {
+    let (client, progress, mut spec) = (&cluster.client, cluster.progress, planned.spec.clone());
+    planned.handover.await_closed(cluster).await?;
+    let mut stored = client.get_job(&spec.name).await?;
+    // A scale may have come since the check.
+    if planned.keeps_count {
+        keep_count(&mut spec, &stored);
+    }
+    let earlier = stored.runs.pop().filter(|it| it.phase() == RunPhase::Running);
     // A run that has not begun gives way to the new one.
     if let Some(run) = earlier
         .filter(|it| spec.schedule.is_empty() && it.steps.iter().any(|step| step.phase() == v1::TaskPhase::Running))
     {
         note!(progress, "{0}: an earlier run comes first; to end it: cairn job stop {0}", spec.name);
-        crate::job::run::await_run(client, progress, &spec.name, run.run).await?;
+        job::run::await_run(client, progress, &spec.name, run.run).await?;
     }
-    Put { spec: spec.clone(), ..Put::default() }.deploy(client, progress).await
+    let put = Put {
+        spec,
+        replaces: None,
+        tracking: Tracking::Within(&cluster.deploy),
+        skips_backup: planned.skips_backup,
+        port_homes: Vec::from_iter(planned.handover.homes.iter().copied()),
+    };
+    put.deploy(client, progress).await
 }
 
 /// Runs each job as soon as its dependencies are healthy or complete. Returns what has failed.
@@ -171,10 +293,10 @@ pub async fn run_all(
     cluster: &Cluster<'_>,
     on_outcome: &dyn Fn(&str, &Outcome),
     services: &[Service],
-    specs: &[JobSpec],
+    jobs: &[PlannedJob],
 ) -> Result<Vec<String>, Failure> {
-    let (client, progress) = (&cluster.client, cluster.progress);
-    let run = |at: usize| async move { (at, deploy(client, progress, &specs[at]).await) };
+    let client = &cluster.client;
+    let run = |at: usize| async move { (at, deploy(cluster, &jobs[at]).await) };
     let mut waiting = Vec::from_iter(0..services.len());
     let (mut running, mut results) = (FuturesUnordered::new(), BTreeMap::<&String, Result<(), String>>::new());
     // First deploys that have failed. They may only lack a service that their `depends_on` does not name.

@@ -11,6 +11,7 @@ use cairn_model::proto::v1::{
     Task, TaskPhase, Volume, WorkerStatus,
 };
 use cairn_model::rules::repository::{address, catalog};
+use cairn_model::rules::restore::IS_HELD;
 use cairn_model::rules::{backup, namespace, task};
 use cairn_sdk::client::Client;
 use cairn_worker::repository::volume::Listed;
@@ -136,10 +137,14 @@ struct Ended {
 
 async fn run(client: &Client, progress: &dyn Progress, request: RunBackup) -> Result<Ended, Failure> {
     let source = backup::source(&request);
-    let policy = match request.policy.clone() {
-        None => newest(&client.get_job(backup::job_of(source)).await?).backup,
-        given => given,
-    };
+    let mut policy = request.policy.clone();
+    if policy.is_none() {
+        let stored = client.get_job(backup::job_of(source)).await?;
+        if stored.is_held && request.verb() == BackupVerb::Store {
+            return Err(Failure::Refused(format!("no backup is taken, because {IS_HELD}")));
+        }
+        policy = newest(&stored).backup;
+    }
     // The task would wait for it, and a restore must not begin by surprise later.
     if let Some(why) = missing_secret(client, source, &policy.unwrap_or_default()).await {
         return Err(Failure::Refused(why));

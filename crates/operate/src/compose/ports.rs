@@ -1,0 +1,95 @@
+//! Keeps a fixed port on its machine when it passes from one service to another.
+
+use std::collections::BTreeSet;
+
+use cairn_compose::Service;
+use cairn_compose::service::Dependency;
+use cairn_jobs::note;
+use cairn_jobs::status::{Health, health};
+use cairn_model::limits::{KILL_GRACE_MAX, RETIRE_PAUSE};
+use cairn_model::proto::v1::{JobSpec, Task};
+use cairn_model::rules::route::options_of;
+use cairn_model::rules::task::{current, is_ended};
+
+use super::Cluster;
+use super::omissions::Planned;
+use crate::Failure;
+use crate::job::POLL_INTERVAL;
+
+/// The ports that a job takes from others.
+#[derive(Clone, Default)]
+pub(super) struct Handover {
+    /// The workers on which they are open.
+    pub(super) homes: BTreeSet<u64>,
+    givers: Vec<String>,
+    ports: BTreeSet<u32>,
+}
+
+pub(super) fn fixed_ports(spec: &JobSpec) -> BTreeSet<u32> {
+    let ports = options_of(spec).filter(|_| spec.service.is_some()).into_iter().flat_map(|options| &options.ports);
+    ports.map(|port| port.number).filter(|number| *number > 0).collect()
+}
+
+impl Handover {
+    pub(super) async fn find(cluster: &Cluster<'_>, job: &str, planned: &Planned<'_>) -> Result<Self, Failure> {
+        let ports = |spec: Option<&JobSpec>| spec.map(fixed_ports).unwrap_or_default();
+        let gained = &ports(planned.get(job).copied()) - &ports(cluster.jobs.get(job));
+        let mut handover = Self::default();
+        for (giver, spec) in cluster.own().filter(|_| cluster.has_history) {
+            let given = &(&fixed_ports(spec) - &ports(planned.get(&**giver).copied())) & &gained;
+            if !given.is_empty() {
+                handover.givers.push(giver.clone());
+                handover.ports.extend(given);
+                let instances = cluster.client.get_job(giver).await?.instances;
+                let holders = Vec::from_iter(instances.iter().filter(|task| handover.is_open_in(task)));
+                handover.homes.extend(holders.into_iter().filter_map(current).map(|attempt| attempt.worker));
+            }
+        }
+        Ok(handover)
+    }
+
+    fn is_open_in(&self, task: &Task) -> bool {
+        let mut open = task.instance.iter().flat_map(|instance| &instance.ports);
+        !is_ended(task) && open.any(|port| self.ports.contains(&port.number))
+    }
+
+    /// Makes the taker wait for the updates of the givers, unless those wait for the taker.
+    pub(super) fn order(&self, services: &mut [Service], taker: usize) {
+        for giver in &self.givers {
+            let Some(giver) = services.iter().find(|it| it.job == *giver) else { continue };
+            if !depends_on(services, giver, &services[taker].name) {
+                let dependency = Dependency::optional(&giver.name);
+                services[taker].dependencies.push(dependency);
+            }
+        }
+    }
+
+    /// Waits until the instances that are leaving have closed the ports. An instance with a new volume would otherwise
+    /// start on another worker, and stay there.
+    pub(super) async fn await_closed(&self, cluster: &Cluster<'_>) -> Result<(), Failure> {
+        let is_leaving =
+            |task: &Task| self.is_open_in(task) && matches!(health(task), Health::Leaving | Health::Stopping);
+        for giver in &self.givers {
+            for polls in 0..(RETIRE_PAUSE + KILL_GRACE_MAX).as_millis() / POLL_INTERVAL.as_millis() {
+                if !cluster.client.get_job(giver).await?.instances.iter().any(is_leaving) {
+                    break;
+                }
+                if polls == 0 {
+                    note!(cluster.progress, "waiting for {giver} to close the port that it gives up");
+                }
+                cluster.client.pause(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn depends_on(services: &[Service], service: &Service, other: &str) -> bool {
+    let (mut open, mut seen) = (vec![service], BTreeSet::new());
+    while let Some(service) = open.pop() {
+        for dependency in service.dependencies.iter().filter(|it| seen.insert(&*it.service)) {
+            open.extend(services.iter().find(|it| it.name == dependency.service));
+        }
+    }
+    seen.contains(other)
+}
