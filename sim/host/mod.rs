@@ -20,4 +20,5 @@ pub mod timer;
 mod vm;
 pub(crate) mod volumes;
 pub(crate) mod work;
+pub(crate) mod workstation;
 pub mod world;

@@ -21,6 +21,7 @@ pub mod objects;
 mod operator;
 pub mod output;
 mod placement;
+mod projects;
 pub mod protocol;
 pub mod readers;
 mod restores;
@@ -120,6 +121,8 @@ impl Loads {
             Arc::new(operator::Operator),
             Arc::new(restores::Restores),
             Arc::new(sites::Sites),
+            // The hosts that are created after this one has begun have blobs and networks.
+            Arc::new(projects::Projects),
             Arc::<failover::Failover>::default(),
         ])
     }

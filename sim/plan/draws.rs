@@ -59,10 +59,12 @@ pub enum Extra {
     Failover,
     /// The members' wall clocks agree until a fault steps one, so that no timer may be early.
     SyncedClocks,
+    /// The procedures of the command line on a Compose project, on a small cluster of their own.
+    Projects,
 }
 
 /// Each load with the label of its draw, its share of the seeds in thousandths, and the stored plan that always has it.
-const EXTRAS: [(Extra, &str, u64, &str); 13] = [
+const EXTRAS: [(Extra, &str, u64, &str); 14] = [
     (Extra::Services, "services", 200, BACKUPS),
     (Extra::VolumeBackups, "has backups of volumes", 400, BACKUPS),
     (Extra::Vm, "vms", 300, ""),
@@ -76,6 +78,7 @@ const EXTRAS: [(Extra, &str, u64, &str); 13] = [
     (Extra::Deploys, "has deploys", 50, "actors-that-are-deployed"),
     (Extra::Failover, "", 0, one_machine::NAME),
     (Extra::SyncedClocks, "has synced clocks", 150, "timers-through-outages-and-a-wrong-clock"),
+    (Extra::Projects, "has a project", 60, ""),
 ];
 const NEED_SUBMITTERS: [Extra; 5] = [Extra::Services, Extra::Vm, Extra::Jobs, Extra::Workflows, Extra::Output];
 const BACKUPS: &str = "backups-and-restores";

@@ -23,7 +23,7 @@ pub(super) const NAMES: [&str; 4] = [MANY, ONE, DB, PROXY];
 pub(in crate::load) const GOOD: &str = "sim 1000000000 0";
 pub(in crate::load) const SLOW: &str = "sim 1000000000 0 slow";
 pub(in crate::load) const SICK: &str = "sim 1000000000 0 sick";
-pub(super) const CRASHES: &str = "sim 300 1";
+pub(in crate::load) const CRASHES: &str = "sim 300 1";
 /// It is healthy first, but not for `min_healthy`.
 pub(in crate::load) const CRASHES_LATE: &str = "sim 7000 1";
 pub(super) const MISSING: &str = "no such program";
