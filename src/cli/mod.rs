@@ -52,10 +52,13 @@ enum Command {
     Dev(start::Dev),
     /// Write the configuration and the credentials of a cluster's machines, and a context for you
     ///
-    /// Each machine gets a folder, which you copy to its /etc/cairn. It makes the machine a server and a worker, with TLS. Run this again to add a
-    /// machine, or after you have replaced a token or a key. To forget a machine, delete its folder first. It changes no machine itself.
-    #[command(after_help = "Examples:\n  cairn setup m1 --backup-to s3:https://s3.example.org/backups/cluster\n  \
-        cairn setup m2 m3")]
+    /// Each server gets a folder, which --install copies to its /etc/cairn. Run this again to add a machine, or after you have replaced a token
+    /// or a key. To forget a machine, delete its folder first. A host on which another cluster answers is refused.
+    #[command(
+        after_help = "Examples:\n  cairn setup m1 --package cairn.deb --backup-to s3:https://s3.example.org/backups/cluster\n  \
+        cairn setup m1 m2 m3 --install\n  \
+        cairn setup w1 --role worker --package cairn.deb"
+    )]
     Setup(setup::Setup),
     /// Found a cluster in an empty data directory, and exit
     ///
@@ -199,7 +202,7 @@ pub fn main() -> i32 {
             Command::Watchdog(watchdog) => watchdog.run().await.map(|()| 0),
             Command::Generate(generate) => generate.run(Cli::command()).map(|()| 0),
             Command::Start(start) => start.run().await.map(|()| 0),
-            Command::Setup(setup) => setup.run().map(|()| 0),
+            Command::Setup(setup) => setup.run().await.map(|()| 0),
             Command::Credentials(credentials) => credentials.run().map(|()| 0),
             Command::Client(command) => command.run(&needs).await,
             Command::Snapshot { connection, command } => command.run(&connection).await.map(|()| 0),

@@ -183,8 +183,11 @@ pub fn check_free(name: &str, authority: &Path) -> Result<(), Fault> {
         )));
     }
     let mut text = format!("the context {name} is for another cluster. For a new cluster, give another --name");
-    if let Some(dir) = other.as_deref().and_then(Path::parent) {
-        text += &format!(". To add a machine to that one, give --dir {}", dir.display());
+    match other.as_deref().and_then(Path::parent) {
+        Some(dir) if dir.join("ca.key").exists() => {
+            text += &format!(". To add a machine to that one, give --dir {}", dir.display());
+        }
+        _ => text += ". To set up machines of that one, you need a copy of its directory of secrets",
     }
     Err(Fault::new(text))
 }

@@ -10,6 +10,7 @@
 //! | `acme` | the client of a certificate authority |
 //! | `storage` | the data directory, blobs, volumes and archives |
 //! | `source` | downloads and image registries |
+//! | `machine` | the configuration of another machine, over ssh |
 //!
 //! The first five need Linux, and are left out on macOS.
 //!
@@ -29,6 +30,7 @@ pub mod driver;
 pub mod inspect;
 #[cfg(target_os = "linux")]
 mod launcher;
+pub mod machine;
 #[cfg(target_os = "linux")]
 mod overlay;
 #[cfg(target_os = "linux")]

@@ -24,7 +24,7 @@ use cairn_raft::log::RETIRED;
 use cairn_raft::tail::Retention;
 use cairn_state::format;
 use cairn_worker::{Offer, WorkerConfig};
-use clap::{Args, ValueEnum};
+use clap::{Args, FromArgMatches, ValueEnum};
 use serde::Deserialize;
 
 use super::backups::Backups;
@@ -428,6 +428,18 @@ impl Start {
             say!("{what} {} of cluster {} is ready on {}", identity.id, identity.cluster.hex(), node.address());
         })
         .await
+    }
+
+    /// Checks the values in the configuration file of another machine, whose token is in `token` on this one.
+    pub(super) fn check_file(path: &Path, token: &Path) -> Result<(), Fault> {
+        // This machine's variables, and what its own node remembers, say nothing about the other.
+        let command = Self::augment_args(clap::Command::new("start")).mut_args(|option| option.env(None));
+        let what = || format!("check {}", path.display());
+        let matches = command.try_get_matches_from(["start", "--forget-options"]).context(what)?;
+        let mut start = Self::from_arg_matches(&matches).context(what)?;
+        start.config = Some(path.into());
+        start.access.token_file = Some(token.into());
+        start.resolve().map(drop).context(what)
     }
 
     /// Merges the command line with the configuration file.

@@ -69,7 +69,7 @@ pub fn digest(path: &Path) -> io::Result<(String, u64)> {
 }
 
 /// The SHA-256 of bytes, in hexadecimal.
-pub(crate) fn digest_of(bytes: &[u8]) -> String {
+pub fn digest_of(bytes: &[u8]) -> String {
     transfer::hex(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref())
 }
 

@@ -18,9 +18,10 @@ use cairn_sys::access::read;
 use super::repository;
 use crate::cli::node::config::Config;
 use crate::cli::node::credentials::{CERTIFICATE_DAYS, Directory, check_host, random_secret};
+use crate::cli::node::start::{Role, Start};
 
 const PORT: u16 = 7400;
-const CONFIGURATION: &str = "cairn.toml";
+pub(super) const CONFIGURATION: &str = "cairn.toml";
 /// The file with the address of the backups' repository.
 const REPOSITORY: &str = "repository";
 const HEADER: &str = "\
@@ -28,12 +29,15 @@ const HEADER: &str = "\
 # and the keys for backups. It then drops your comments.
 ";
 const RESTIC_ENV: &str = "restic.env";
-const SEALING_KEY: &str = "sealing-key";
+pub(super) const SEALING_KEY: &str = "sealing-key";
 const BACKUP_KEY: &str = "backup.key";
 
 /// Checks the host of a machine, which becomes the name of its folder.
 pub(super) fn check_machine(host: &str) -> Result<(), Fault> {
     check_host(host)?;
+    if host.starts_with('-') {
+        return Err(Fault::new(format!("{host:?} is no host name: it begins with a hyphen")));
+    }
     let last_label = host.rsplit('.').next().unwrap_or_default();
     if host.parse::<IpAddr>().is_err() && last_label.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(Fault::new(format!("{host:?} is neither an IP address nor a host name")));
@@ -45,6 +49,19 @@ pub(super) fn check_machine(host: &str) -> Result<(), Fault> {
     Ok(())
 }
 
+/// The names of the files that a server may have.
+pub(super) fn files_of(host: &str) -> Vec<String> {
+    let shared = [SEALING_KEY, "ca.pem", "token", RESTIC_ENV, CONFIGURATION].map(String::from);
+    shared.into_iter().chain([format!("{host}.pem"), format!("{host}.key")]).collect()
+}
+
+/// Whether one file of sealing keys has all keys of another. A rotation only adds keys, because older backups need the
+/// former ones.
+pub(super) fn has_all_keys(file: &str, other: &str) -> bool {
+    let mut keys = other.lines().map(str::trim).filter(|line| line.starts_with("AGE-SECRET-KEY-"));
+    keys.all(|key| file.lines().any(|line| line.trim() == key))
+}
+
 /// The directory, which need not exist yet.
 pub(super) struct Secrets<'a> {
     dir: &'a Path,
@@ -53,6 +70,10 @@ pub(super) struct Secrets<'a> {
 impl<'a> Secrets<'a> {
     pub(super) fn new(dir: &'a Path) -> Self {
         Self { dir }
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        self.dir
     }
 
     pub(super) fn at(&self, name: &str) -> PathBuf {
@@ -96,6 +117,7 @@ impl<'a> Secrets<'a> {
                 needed.extend(pair);
             }
             self.configuration_of(host)?;
+            Start::check_file(&self.at(host).join(CONFIGURATION), &self.at("token"))?;
         }
         for name in needed {
             let copies = copies(&name);
@@ -122,6 +144,11 @@ impl<'a> Secrets<'a> {
     fn configuration_of(&self, host: &str) -> Result<Option<Config>, Fault> {
         let path = self.at(host).join(CONFIGURATION);
         path.exists().then(|| Config::parse(&path.display().to_string(), &read(&path)?)).transpose()
+    }
+
+    /// The role in a machine's folder, if it has one.
+    pub(super) fn role_of(&self, host: &str) -> Result<Option<Role>, Fault> {
+        Ok(self.configuration_of(host)?.map(|config| config.role.unwrap_or(Role::Both)))
     }
 
     /// The address of a machine's node, which a user may have changed.
@@ -186,8 +213,14 @@ impl<'a> Secrets<'a> {
     }
 
     /// Writes what one machine needs. The authority's key and the key that decrypts backups are not among that. Returns
-    /// whether anything has changed but the addresses to join, which only a new member uses.
-    pub(super) fn write_folder(&self, credentials: &Directory<'_>, host: &str, join: &[String]) -> Result<bool, Fault> {
+    /// whether anything has changed but the addresses to join, which only a new member uses. Only a new folder gets `role`.
+    pub(super) fn write_folder(
+        &self,
+        credentials: &Directory<'_>,
+        host: &str,
+        role: Role,
+        join: &[String],
+    ) -> Result<bool, Fault> {
         if !self.at(&format!("{host}.pem")).exists() {
             credentials.issue(&[host.into()], CERTIFICATE_DAYS)?;
         }
@@ -197,7 +230,7 @@ impl<'a> Secrets<'a> {
         let mut files = vec!["ca.pem".into(), "token".into(), SEALING_KEY.into()];
         files.extend([format!("{host}.pem"), format!("{host}.key")]);
         let path = folder.join(CONFIGURATION);
-        let text = if path.exists() { read(&path)? } else { configuration(host) };
+        let text = if path.exists() { read(&path)? } else { configuration(host, role) };
         let before: toml::Table = text.parse().context(|| format!("read {}", path.display()))?;
         let mut config = before.clone();
         if let Some(repository) = self.repository()? {
@@ -239,9 +272,8 @@ fn check_original(name: &str, path: &Path, copies: &[PathBuf]) -> Result<(), Fau
         REPOSITORY if text.trim().is_empty() => lacks("an address"),
         RESTIC_ENV | REPOSITORY => Ok(()),
         SEALING_KEY => {
-            // A rotation only adds keys, because older backups need the former ones.
             for copy in copies {
-                if read(copy)?.lines().any(|line| line.starts_with("AGE-SECRET-KEY-") && !text.contains(line.trim())) {
+                if !has_all_keys(&text, &read(copy)?) {
                     return lacks(&format!("a key that {} has", copy.display()));
                 }
             }
@@ -265,13 +297,12 @@ fn address_of(host: &str) -> String {
 }
 
 /// What a new machine starts with.
-fn configuration(host: &str) -> String {
+fn configuration(host: &str, role: Role) -> String {
     let listen = address_of(if is_ipv6(host) { "::" } else { "0.0.0.0" });
     let advertise = address_of(host);
-    // The machine's own host name is often one that its provider has chosen. An address is no name.
-    let name = cairn_jobs::worker::check_name(host).map(|name| format!("name = \"{name}\"\n")).unwrap_or_default();
+    let first_line = if role == Role::Server { "role = \"server\"\n".into() } else { name_line(host) };
     format!(
-        r#"{name}data_dir = "/var/lib/cairn"
+        r#"{first_line}data_dir = "/var/lib/cairn"
 listen = "{listen}"
 advertise = "{advertise}"
 token_file = "/etc/cairn/token"
@@ -284,6 +315,23 @@ history = "24h"
     )
 }
 
+/// What a machine that is only a worker starts with. It finds its own address, and the cluster issues its certificate.
+pub(super) fn worker_configuration(host: &str, join: &[String]) -> String {
+    let (name, join) = (name_line(host), toml::Value::from(join.to_vec()));
+    format!(
+        r#"{name}role = "worker"
+data_dir = "/var/lib/cairn"
+token_file = "/etc/cairn/token"
+join = {join}
+"#
+    )
+}
+
+/// The machine's own host name is often one that its provider has chosen. An address is no name.
+fn name_line(host: &str) -> String {
+    cairn_jobs::worker::check_name(host).map(|name| format!("name = \"{name}\"\n")).unwrap_or_default()
+}
+
 /// The public half of the last key in a file of age.
 fn public_key(path: &Path) -> Result<String, Fault> {
     let key = read(path)?.lines().rev().find_map(|line| line.trim().parse::<age::x25519::Identity>().ok());
@@ -291,6 +339,6 @@ fn public_key(path: &Path) -> Result<String, Fault> {
         .ok_or_else(|| Fault::new(format!("{} has no key of age", path.display())))
 }
 
-fn replace(path: &Path, text: &str) -> Result<(), Fault> {
+pub(super) fn replace(path: &Path, text: &str) -> Result<(), Fault> {
     cairn_sys::text::replace_private(path, text.as_bytes()).context(|| format!("write {}", path.display()))
 }
