@@ -142,3 +142,59 @@ fn the_daily_commands_work_as_under_docker() {
     assert_eq!(majors(), ["18", "18"]);
     lab.done("compose down");
 }
+
+#[test]
+fn a_deploy_is_planned_loses_nothing_by_omission_and_is_reverted() {
+    let (lab, _nodes) = start(
+        "
+  db: { <<: *box, volumes: ['data:/data'] }
+  web: { <<: *box, environment: [RELEASE], depends_on: [db] }",
+    );
+    let repository = tempfile::tempdir().unwrap();
+    let repository = repository.path().display();
+    let set = |release: u32, repository: &str| lab.write(".env", &format!("RELEASE={release}\n{repository}"));
+    let (good, unreachable) = (format!("TO={repository}"), "TO=/proc/none");
+    let with_backups = || {
+        let backup = "{ run: '0 3 1 1 *', before: update, to: '$TO', env: { RESTIC_PASSWORD: '{key:/password}' } }";
+        lab.write("compose.override.yaml", &format!("services: {{ db: {{ x-cairn: {{ backup: {backup} }} }} }}"));
+    };
+    let release = || lab.done("compose exec web sh -c 'echo $RELEASE'");
+    let has_problem = || lab.done("cluster status -o json").contains("drop_unconfirmed");
+    lab.sh(HUB, &format!("chmod 777 {repository}"));
+    lab.done("kv put /password sesame");
+    with_backups();
+    set(1, &good);
+    lab.done(&format!("{UP} --defaults docker"));
+
+    set(2, &good);
+    let plan = lab.done(&format!("{UP} --dry-run -o simple"));
+    assert!(plan.contains("shop-db\tkeep") && plan.contains("shop-web\tupdate\tenv"), "{plan}");
+    assert_eq!(release(), "1");
+    lab.done(&format!("{UP} --note second"));
+    assert_eq!(release(), "2");
+    assert!(lab.done("deploy list").contains("second"));
+    lab.done("compose revert");
+    assert_eq!(release(), "1");
+
+    // A new shell lacks the variable.
+    set(3, "");
+    lab.refused(&format!("{UP} --strict"), "$TO, which is not set");
+    lab.done(UP);
+    lab.done("volume backup shop-db/0");
+
+    set(4, unreachable);
+    lab.refused(UP, "--skip-backup");
+    assert_eq!(release(), "3");
+    lab.done(&format!("{UP} --skip-backup"));
+    set(5, &good);
+    lab.done(UP);
+
+    // A colleague's clone lacks the file.
+    lab.sh(HUB, "rm compose.override.yaml");
+    lab.refused(&format!("{UP} --strict"), "the backups of shop-db");
+    lab.done(UP);
+    until("the drop is a problem", has_problem);
+    lab.done(&format!("{UP} --yes"));
+    until("the drop is confirmed", || !has_problem());
+    lab.done("compose down --volumes");
+}
