@@ -1,6 +1,7 @@
 """The cluster of the production guide with the shop, as its operator sees it."""
 
 import contextlib
+import os
 import re
 import time
 
@@ -56,10 +57,10 @@ class Cluster:
     def database(self, volume="shop_db"):
         return self.name_of(next(it["worker"] for it in cairn("volume list") if it["state"] == "current" and it["name"].startswith(volume)))
 
-    def follow(self, runbook, host="", block=0):
+    def follow(self, runbook, host="", block=0, **options):
         """Runs a block of a runbook, for another host than its example's."""
         say(f"  {runbook} {host}")
-        sh(re.sub(r"\Ahost=.*", f"host={host}", RUNBOOKS[runbook][block]))
+        sh(re.sub(r"\Ahost=.*", f"host={host}", RUNBOOKS[runbook][block]), **options)
         self.followed.add((runbook, block))
 
 
@@ -78,6 +79,9 @@ def open_shop():
 def production():
     """Follows the production guide. The nodes' logs outlast the lab."""
     cluster = Cluster(start_machines())
+    # The lab's directory is the one in which the guide works.
+    sh("mkdir .cairn; ln -s $LAB .cairn/prod")
+    os.environ["WORKERS"] = " ".join(WORKERS)
     try:
         for blocks in sections("docs/guides/production.md").values():
             sh("".join(blocks))

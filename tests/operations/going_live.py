@@ -61,11 +61,8 @@ def lose_first_machine(machines):
 
 
 def follow_runbook(heading):
-    """With the changes that the runbooks' first section lists for this cluster."""
-    function = re.search(r"^install_cairn\(\) \{.*?^\}", GUIDE, re.M | re.S)[0]
     for block in sections("docs/guides/runbooks.md")[heading]:
-        block = block.replace("./install-server", "install_cairn").replace("host=s3", "host=s1")
-        sh(f"{function}\ncd ~/.cairn/prod; cp $LAB/cairn.deb .\n{block}")
+        sh(f"cd ~/.cairn/prod; cp $LAB/cairn.deb .\n{block.replace('host=s3', 'host=s1')}")
 
 
 def replace_first_machine(machines):

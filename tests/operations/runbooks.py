@@ -1,5 +1,6 @@
 """Follows the production guide, the shop's README and every runbook, under customers."""
 
+import os
 import random
 
 import troubles
@@ -61,13 +62,13 @@ def all_machines_lost(cluster, rng):
     # Both backups must have the last order, so the test does not wait for the hour.
     cluster.customers.leave()
     as_alice("cairn volume backup shop:db/0")
-    listing = "env $(cat secrets/restic.env) restic --repository-file secrets/repository list snapshots --no-lock"
+    listing = "set -a; . secrets/restic.env; restic --repository-file secrets/repository list snapshots --no-lock"
     before = set(sh(listing).split())
     sh("""echo 'backup_every = "5s"' | ssh s1 'cat >> /etc/cairn/cairn.toml; systemctl restart cairn'""")
     until("a server has stored its backup", lambda: set(sh(listing).split()) - before)
     for machine in cluster.machines.values():
         machine.replace()
-    sh("for host in s1 s2 s3; do ./install-server $host; done")
+    sh("cairn setup s1 s2 s3 --package cairn.deb")
     cluster.follow("Download a backup")
     cluster.follow("All machines are lost")
     cluster.customers.arrive()
@@ -82,7 +83,7 @@ def lost_quorum(cluster, rng):
     cluster.shows("no_leader")
     cluster.follow("Lost quorum", survivor)
     for host in lost:
-        sh(f"./install-server {host}")
+        sh(f"cairn setup {host} --package cairn.deb")
     restore(cluster)
 
 
@@ -95,15 +96,50 @@ def salvage(cluster, rng):
     cluster.machines[dead].power_off()
     cluster.follow("Salvage")
     cluster.machines[dead].replace()
-    sh(f"./install-server {dead}")
+    sh(f"cairn setup {dead} --package cairn.deb")
     cluster.follow("Salvage", leader, 1)
     restore(cluster)
+
+
+def upgraded_package(cluster, rng):
+    for host in [rng.choice(SERVERS), rng.choice(WORKERS)]:
+        node = f"ssh {host} systemctl show -P MainPID cairn"
+        before = sh(node)
+        cluster.follow("Upgrade the package", host)
+        assert sh(node) != before, "the node has not restarted"
+        cluster.recovers()
+
+
+def second_operator(cluster, rng):
+    cluster.follow("Add a second operator")
+    sh("mkdir bob; cp bob.token secrets/ca.pem bob")
+    as_bob = {"cwd": LAB / "bob", "env": os.environ | {"HOME": str(LAB / "bob")}}
+    cluster.follow("Add a second operator", block=1, **as_bob)
+    sh("cairn namespace create bob; cairn namespace delete bob", **as_bob)
+
+    # The colleague's copy is outdated after a rotation.
+    sh("mkdir -p bob/.cairn/prod; cp -a secrets bob/.cairn/prod")
+    cluster.follow("Rotate the cluster token")
+    assert "is not from" in sh("cairn setup s1 --install 2>&1", (1,), **as_bob)
+    sh("ssh s1 cat /etc/cairn/token | cmp - secrets/token")
+
+
+def lost_laptop(cluster, rng):
+    sh("mv secrets safe; rm -r .config/cairn")
+    assert "another cluster" in sh("cairn setup s1 --package cairn.deb 2>&1", (1,))
+    sh("cp -a safe secrets")
+    cluster.follow("A lost laptop")
+
+    sh("rm -r secrets .config/cairn")
+    cluster.follow("A lost laptop", block=1)
+    sh("cp safe/*.password secrets")
+    troubles.new_authority(cluster, rng)
 
 
 if __name__ == "__main__":
     with open_shop() as cluster:
         rng = random.Random(0)
-        for trouble in [old_backup, all_machines_lost, lost_quorum, salvage, *troubles.MAINTENANCE]:
+        for trouble in [upgraded_package, second_operator, lost_laptop, old_backup, all_machines_lost, lost_quorum, salvage, *troubles.MAINTENANCE]:
             troubles.endure(cluster, trouble, rng)
         blocks = {(name, at) for name, blocks in RUNBOOKS.items() for at in range(len(blocks))}
         assert cluster.followed == blocks, f"never followed: {blocks - cluster.followed}"

@@ -193,7 +193,7 @@ def new_authority(cluster, rng):
 
 def rotations(cluster, rng):
     host = rng.choice(SERVERS)
-    sh(f"rm secrets/{host}.*; cairn credentials --dir secrets --days 2 {host}; scp secrets/{host}.* {host}:/etc/cairn")
+    sh(f"rm secrets/{host}.*; cairn credentials --dir secrets --days 2 {host}; cairn setup {host} --install")
     cluster.shows(f"certificate_expires {cluster.ids()[host]}")
     cluster.follow("Renew a certificate", host)
     cluster.follow("Rotate the cluster token")
