@@ -70,8 +70,8 @@ pub(super) async fn precede_updates(
             continue;
         }
         note!(progress, "backing {} up before the update of {}", held.owner, updated.join(", "));
-        match backups::store(client, progress, &client.qualified(&held.owner), false).await {
-            Ok(_) => {}
+        match backups::store_next(client, progress, &client.qualified(&held.owner)).await {
+            Ok(()) => {}
             Err(failure) if failure.is_outage() => return Err(failure),
             Err(failure) => {
                 return Err(Failure::Refused(format!(

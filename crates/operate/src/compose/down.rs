@@ -112,7 +112,7 @@ impl Cluster<'_> {
                 continue;
             }
             note!(self.progress, "backing {owner} up, because the next up may be an update");
-            if let Err(failure) = backups::store(&self.client, self.progress, &owner, false).await {
+            if let Err(failure) = backups::store_next(&self.client, self.progress, &owner).await {
                 warning!(self.progress, "no backup of {owner} precedes the next up: {failure}");
             }
         }

@@ -4,8 +4,10 @@
 use cairn_jobs::progress::{Progress, one_line};
 use cairn_jobs::status::newest;
 use cairn_jobs::{note, warning};
+use cairn_model::error::Reject;
 use cairn_model::features::{RESTIC, TASK_USER};
 use cairn_model::proto::v1::exit::Reason;
+use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{
     BackupPolicy, BackupReport, BackupVerb, Job, JobSpec, MaintainRepository, Maintenance, OutputRecord, RunBackup,
     Task, TaskPhase, Volume, WorkerStatus,
@@ -13,12 +15,16 @@ use cairn_model::proto::v1::{
 use cairn_model::rules::repository::{address, catalog};
 use cairn_model::rules::restore::IS_HELD;
 use cairn_model::rules::{backup, namespace, task};
-use cairn_sdk::client::Client;
+use cairn_sdk::client::{Client, ClientError};
 use cairn_worker::repository::volume::Listed;
 
 use crate::Failure;
+use crate::job::POLL_INTERVAL;
 use crate::task::follow::{Follower, follow};
 use crate::worker::title;
+
+/// How many backups of others may come before that of [`store_next`].
+const WAITS_MAX: u32 = 3;
 
 /// Backs a volume up, and returns the backup unless the task's output was lost. `owner` includes its namespace.
 pub async fn store(
@@ -30,6 +36,31 @@ pub async fn store(
     let verb = BackupVerb::Store.into();
     let request = RunBackup { owner: owner.into(), verb, accepts_repository, ..RunBackup::default() };
     Ok(run(client, progress, request).await?.backups.pop())
+}
+
+/// Like [`store`], but first waits for a backup that is under way. That one may have captured the volume long ago.
+pub(crate) async fn store_next(client: &Client, progress: &dyn Progress, owner: &str) -> Result<(), Failure> {
+    let mut waits = 0;
+    loop {
+        let refusal = match store(client, progress, owner, false).await {
+            Err(refusal @ Failure::Client(ClientError::Rejected(Reject::Conflict(_)))) => refusal,
+            result => return result.map(drop),
+        };
+        let latest = client.get_volume(owner).await?.and_then(|volume| volume.backup).map_or(0, |status| status.task);
+        if latest == 0 || waits == WAITS_MAX {
+            return Err(refusal);
+        }
+        waits += 1;
+        let is_live = async || {
+            Ok::<_, Failure>(client.get_task(By::Id(latest)).await?.found.is_some_and(|it| !task::is_ended(&it)))
+        };
+        if is_live().await? {
+            note!(progress, "waiting for an earlier backup of {owner}; to end it: cairn task stop {latest}");
+        }
+        while is_live().await? {
+            client.pause(POLL_INTERVAL).await;
+        }
+    }
 }
 
 /// Lists the backups in a repository, with its last maintenance if the cluster knows that repository.
