@@ -1,5 +1,6 @@
 //! Load and oracle: in some runs, two users operate a Compose project on a small cluster of their own, with the procedures that
-//! the command line runs. Commands are killed at any point, run beside each other, and get files with mistakes.
+//! the command line runs. Commands are killed at any point, run beside each other, and get files with mistakes. In half of
+//! the runs, the users may only deploy.
 //!
 //! The oracle calls the programs, and looks at the hosts' disks and into the repository:
 //!
@@ -16,8 +17,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use cairn_model::ids::NodeId;
-use cairn_model::io::{BoxError, RngStream};
-use cairn_model::proto::v1::WorkerStatus;
+use cairn_model::io::{BoxError, Io, RngStream};
+use cairn_model::proto::v1::change_access::Change;
+use cairn_model::proto::v1::{CreateToken, NamespaceGrant, NamespacePermission, WorkerStatus};
 use cairn_model::rules::task;
 use cairn_node::{NodeBuilder, Origin};
 use cairn_sdk::client::Client;
@@ -27,6 +29,7 @@ use self::files::{PORT, REPOSITORY, Release, SITE};
 use self::user::{Command, DB, Flags, User};
 use super::Load;
 use super::services::specs::{CRASHES, SICK};
+use super::users::add_role;
 use crate::host::network::HostId;
 use crate::host::restic::WRONG_PASSWORD;
 use crate::host::timer::{sleep, timeout};
@@ -37,6 +40,7 @@ use crate::oracle::jobs::Patience;
 use crate::plan::draws::Extra;
 use crate::run::{Run, Verdict};
 
+const ROLE: &str = "deployer";
 const INCIDENTS: usize = 3;
 const CALL_MAX: Duration = Duration::from_secs(120);
 const COMMAND_MAX: Duration = Duration::from_secs(900);
@@ -95,10 +99,11 @@ impl Load for Projects {
         let endpoints = Vec::from_iter(hosts.iter().map(|host| host.address(0)));
         let users = ["ann", "bob"].map(|name| User {
             client: Client::new(io.clone(), &endpoints, CALL_MAX),
+            root: Client::new(io.clone(), &endpoints, CALL_MAX),
             workstation: SimWorkstation { name, trace: world.trace.clone() },
             has_docker_defaults,
         });
-        let mut drill = Drill { hosts: hosts.clone(), ledger, users, rng, live: Release::first(), volume: None };
+        let mut drill = Drill { io, hosts: hosts.clone(), ledger, users, rng, live: Release::first(), volume: None };
         let operate = move || async move {
             let result = drill.run().await.map_err(|why| format!("a project is not operated safely: {why}"));
             for violation in drill.ledger.violations.all() {
@@ -112,6 +117,7 @@ impl Load for Projects {
 }
 
 struct Drill {
+    io: Io,
     hosts: Vec<Arc<Host>>,
     ledger: Arc<Ledger>,
     users: [User; 2],
@@ -138,12 +144,36 @@ impl Drill {
             });
         }
         sleep(Duration::from_secs(10)).await;
+        // Only root may route a host for the first time.
         self.deploy(Release::first()).await?;
+        if self.rng.chance(500) {
+            self.limit_users().await?;
+        }
         for _ in 0..INCIDENTS {
             let incident = *self.rng.pick(&ALL);
             self.meet(incident).await.map_err(|why| format!("{incident:?}: {why}"))?;
         }
         sometimes!("a project was operated through three incidents");
+        Ok(())
+    }
+
+    /// Leaves the users only the permission to deploy.
+    async fn limit_users(&mut self) -> Result<(), BoxError> {
+        let root = self.users[0].root.clone();
+        root.change_auth(add_role(ROLE)).await?;
+        let permissions = vec![NamespacePermission::Deploy.into()];
+        root.change_access(Change::Grant(NamespaceGrant {
+            namespace: "default".into(),
+            role: ROLE.into(),
+            permissions,
+        }))
+        .await?;
+        let endpoints = Vec::from_iter(self.hosts.iter().map(|host| host.address(0)));
+        for user in &mut self.users {
+            let create = CreateToken { role: ROLE.into(), ..CreateToken::default() };
+            let token = root.change_access(Change::CreateToken(create)).await?.secret;
+            user.client = Client::new(self.io.clone().with_tokens(token.parse()?), &endpoints, CALL_MAX);
+        }
         Ok(())
     }
 
@@ -294,7 +324,7 @@ impl Drill {
         }
         let patience = Patience::begin(COMMAND_MAX);
         let is_busy = |it: &cairn_model::proto::v1::Task| it.instance.is_none() && !task::is_ended(it);
-        while cairn_operate::task::list(&self.users[0].client).await.map_err(|it| it.to_string())?.iter().any(is_busy) {
+        while cairn_operate::task::list(&self.users[0].root).await.map_err(|it| it.to_string())?.iter().any(is_busy) {
             patience.pause("a backup or a restore does not end").await?;
         }
         self.must(command).await
@@ -327,7 +357,7 @@ impl Drill {
     }
 
     async fn drain(&mut self) -> Result<(), BoxError> {
-        let client = self.users[0].client.clone();
+        let client = self.users[0].root.clone();
         let worker = NodeId(client.get_volume(DB).await?.unwrap_or_default().home);
         let homes = self.hosts_of("shop-db");
         let errors = self.ledger.volume_errors();
@@ -350,9 +380,9 @@ impl Drill {
             let jobs = crate::oracle::jobs::list(client).await?.into_iter().filter_map(|summary| summary.job);
             Ok::<_, BoxError>(Vec::from_iter(jobs.map(|job| (job.name, job.version, job.runs, job.stopped))))
         };
-        let before = versions(&self.users[0].client).await?;
+        let before = versions(&self.users[0].root).await?;
         let result = self.finish(0, command).await?;
-        let after = versions(&self.users[0].client).await?;
+        let after = versions(&self.users[0].root).await?;
         if result.is_ok() != succeeds || after != before {
             return Err(format!("{command:?} has ended with {result:?}, and {before:?} became {after:?}").into());
         }
@@ -383,7 +413,7 @@ impl Drill {
 
     async fn await_problem(&self, is_expected: bool) -> Result<(), BoxError> {
         let patience = Patience::begin(SETTLED_MAX);
-        let client = &self.users[0].client;
+        let client = &self.users[0].root;
         while client.overview(false).await?.problems.iter().any(|it| it.kind == "drop_unconfirmed") != is_expected {
             patience.pause("an unconfirmed drop is a problem until it is undone; that does not hold").await?;
         }
@@ -429,12 +459,12 @@ impl Drill {
     }
 
     async fn is_routed(&self) -> Result<bool, BoxError> {
-        let routes = self.users[0].client.list_routes().await?.routes;
+        let routes = self.users[0].root.list_routes().await?.routes;
         Ok(routes.iter().flat_map(|route| &route.claim).any(|claim| claim.host == SITE))
     }
 
     async fn has_backups(&self) -> Result<bool, BoxError> {
-        let spec = self.users[0].client.get_job("shop-db").await?.versions.pop().and_then(|version| version.spec);
+        let spec = self.users[0].root.get_job("shop-db").await?.versions.pop().and_then(|version| version.spec);
         Ok(spec.and_then(|spec| spec.backup).is_some_and(|policy| policy.repository == REPOSITORY))
     }
 }

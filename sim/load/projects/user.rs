@@ -37,6 +37,8 @@ pub(super) struct Flags {
 
 pub(super) struct User {
     pub(super) client: Client,
+    /// For the drain of a worker, and for the oracle.
+    pub(super) root: Client,
     pub(super) workstation: SimWorkstation,
     pub(super) has_docker_defaults: bool,
 }
@@ -70,7 +72,7 @@ impl User {
             }
             Command::Drain(worker) => {
                 Drain { worker: *worker, waits: true, waits_for_tasks: true, moves_volumes: true }
-                    .run(client, progress)
+                    .run(&self.root, progress)
                     .await
             }
         }
