@@ -189,6 +189,15 @@ fn a_deploy_is_planned_loses_nothing_by_omission_and_is_reverted() {
     set(5, &good);
     lab.done(UP);
 
+    let rename = "sed -i 's/^  db:/  pg:/; s/\\[db]/[pg]/' compose.yaml; sed -i 's/{ db:/{ pg:/' compose.override.yaml";
+    lab.done("compose exec db touch /data/row");
+    lab.sh(HUB, rename);
+    lab.refused(&format!("{UP} --remove-orphans"), "x-cairn-renamed-from");
+    lab.sh(HUB, "sed -i 's/^  pg: {/& x-cairn-renamed-from: db,/' compose.yaml");
+    lab.done(&format!("{UP} --strict"));
+    assert_eq!(lab.done("compose exec pg ls /data"), "row");
+    lab.done("volume backup shop-db/0");
+
     // A colleague's clone lacks the file.
     lab.sh(HUB, "rm compose.override.yaml");
     lab.refused(&format!("{UP} --strict"), "the backups of shop-db");

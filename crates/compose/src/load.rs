@@ -59,6 +59,9 @@ pub struct Project {
     pub(crate) is_read_as_released: bool,
 }
 
+/// The key of a service that has its former name.
+pub(crate) const RENAMED_FROM: &str = "x-cairn-renamed-from";
+
 /// The files with one set of variables.
 struct Reading {
     variables: Variables,
@@ -101,7 +104,14 @@ impl Project {
 
     /// The job of a service.
     pub fn job_of(&self, service: &str) -> String {
-        job_name(&self.name, service)
+        job_name(&self.name, self.original_name(service))
+    }
+
+    /// The name that a service's job and its anonymous volumes have. A job owns its volume and the backups of that, so a
+    /// renamed service can keep its job.
+    pub(crate) fn original_name<'a>(&'a self, service: &'a str) -> &'a str {
+        let written = self.document.get("services").and_then(|all| all[service][RENAMED_FROM].as_str());
+        written.unwrap_or(service)
     }
 
     /// Whether a service of the file, of any profile, is this job.

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use crate::document::INNER_VARIABLES;
 use crate::fields::{Fields, text_of};
 use crate::images::{Builder, Policy};
-use crate::load::{self, Project, absolute};
+use crate::load::{self, Project, RENAMED_FROM, absolute, label};
 use crate::mounts::{Declared, Mounted, Origin};
 use crate::network;
 use crate::omissions::Omissions;
@@ -87,6 +87,9 @@ impl Service {
     ) -> Self {
         let service = &mut fields;
         let job = project.job_of(&name);
+        if service.take(RENAMED_FROM).is_some_and(|it| it.as_str().is_none_or(|former| label(former).is_empty())) {
+            service.error(RENAMED_FROM, "write the service's former name");
+        }
         let platform = service.parsed("platform", "linux/amd64 or linux/arm64", |it| match it {
             "linux/amd64" | "linux/x86_64" => Some("linux/amd64"),
             "linux/arm64" | "linux/arm64/v8" | "linux/aarch64" => Some("linux/arm64"),
@@ -139,7 +142,7 @@ impl Service {
         take_unsupported(service);
         Self {
             extension: service.table("x-cairn").take_all(),
-            mounts: declared.take_mounts(&name, service, project),
+            mounts: declared.take_mounts(project.original_name(&name), service, project),
             dependencies: take_dependencies(service),
             omissions: project.omissions.get(&name).cloned().unwrap_or_default(),
             name,

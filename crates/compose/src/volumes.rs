@@ -11,6 +11,7 @@ use cairn_model::proto::v1::Volume;
 use cairn_model::rules::backup::job_of;
 use cairn_model::rules::namespace;
 
+use crate::load::RENAMED_FROM;
 use crate::service::Service;
 
 /// How the directory of an imported external volume begins. `down --volumes` keeps those.
@@ -237,8 +238,11 @@ pub fn pass_backups(progress: &dyn Progress, services: &mut [Service]) -> Result
             services[at].backed_up_by.push(owner);
         }
         if !is_applied {
+            let owners = Vec::from_iter(BTreeSet::from_iter(owners.values().cloned())).join(" and ");
             return Err(format!(
-                "service {name}: its backup would cover nothing; give it its volume with cairn volume export and import"
+                "service {name}: its backup would cover nothing, because its data is in the volume of {owners}. If you have \
+                 renamed the service, add its former name as {RENAMED_FROM}. Otherwise give it a volume with cairn volume \
+                 export and import"
             ));
         }
     }

@@ -28,6 +28,8 @@ pub(super) struct Release {
     pub(super) has_variables: bool,
     /// The checkout has the file with the route and the backups.
     pub(super) has_override: bool,
+    /// The database's service has another name than at first.
+    pub(super) is_renamed: bool,
 }
 
 impl Release {
@@ -41,6 +43,7 @@ impl Release {
             repository: REPOSITORY,
             has_variables: true,
             has_override: true,
+            is_renamed: false,
         }
     }
 
@@ -49,11 +52,12 @@ impl Release {
         let label = format!("v{}", rng.bits());
         let db = if rng.chance(400) { label.clone() } else { self.db.clone() };
         let proxy = if self.proxy.is_some() || rng.chance(250) { Some(label.clone()) } else { None };
-        Self { db, web: label, proxy, ..Self::first() }
+        Self { db, web: label, proxy, is_renamed: rng.chance(200), ..Self::first() }
     }
 
     pub(super) fn load(&self) -> Result<Project, Fault> {
         let Self { db, web, web_command, .. } = self;
+        let (db_name, renamed) = if self.is_renamed { ("store", "x-cairn-renamed-from: db,") } else { ("db", "") };
         let published = format!("{PORT}:80");
         let web_port = if self.proxy.is_some() { "80" } else { &published };
         let proxy = self.proxy.as_ref().map_or(String::new(), |label| {
@@ -67,8 +71,8 @@ name: {NAME}
 x-box: &box {{ image: box, command: {GOOD}, stop_grace_period: 1s, deploy: {{ update_config: {{ monitor: 1s }} }} }}
 volumes: {{ data: }}
 services:
-  db: {{ <<: *box, command: {GOOD} teller, environment: {{ LABEL: {db} }}, ports: ['5432'], volumes: ['data:/data'] }}
-  migrate: {{ <<: *box, command: sim 300 0, restart: on-failure, depends_on: [db] }}
+  {db_name}: {{ <<: *box, {renamed} command: {GOOD} teller, environment: {{ LABEL: {db} }}, ports: ['5432'], volumes: ['data:/data'] }}
+  migrate: {{ <<: *box, command: sim 300 0, restart: on-failure, depends_on: [{db_name}] }}
   web:
     <<: *box
     command: {web_command}
@@ -82,12 +86,12 @@ services:
         let live = "
 services:
   web: { x-cairn: { route: { hosts: ['${SITE}'], port: 80, tls: false } } }
-  db: { x-cairn: { backup: { to: '${BUCKET}', before: update, freeze_limit: 2s, env: { RESTIC_PASSWORD: password } } } }
+  DB: { x-cairn: { backup: { to: '${BUCKET}', before: update, freeze_limit: 2s, env: { RESTIC_PASSWORD: password } } } }
 ";
         let mut checkout = MemoryCheckout::default();
         checkout.files.insert("/shop/compose.yaml".into(), main);
         if self.has_override {
-            checkout.files.insert("/shop/compose.override.yaml".into(), live.into());
+            checkout.files.insert("/shop/compose.override.yaml".into(), live.replace("DB", db_name));
         }
         if self.has_variables {
             checkout.variables = [("SITE".into(), SITE.into()), ("BUCKET".into(), self.repository.into())].into();

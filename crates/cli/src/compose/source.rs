@@ -82,9 +82,9 @@ impl Source {
             (Some(name), Err(_)) => (label(name), None),
             (None, Err(fault)) => return Err(fault.into()),
         };
-        let cluster = read_cluster(connection, &name).await?;
+        let mut cluster = read_cluster(connection, &name).await?;
         if let Some(project) = &project {
-            cluster.check_name(project).await?;
+            cluster.use_files(project).await?;
         }
         Ok((cluster, project))
     }

@@ -43,6 +43,8 @@ pub struct Cluster<'a> {
     pub(super) has_history: bool,
     /// The id of the stored deploy that its changes belong to; empty if there is none.
     pub(super) deploy: String,
+    /// The job of each service of the files, if there are files.
+    job_names: BTreeMap<String, String>,
 }
 
 impl<'a> Cluster<'a> {
@@ -73,6 +75,7 @@ impl<'a> Cluster<'a> {
             is_old,
             has_history,
             deploy: String::new(),
+            job_names: BTreeMap::new(),
         };
         cluster.row.ignores_restart |= is_old || cluster.stored_row.is_none() && cluster.own().next().is_some();
         Ok(cluster)
@@ -89,7 +92,7 @@ impl<'a> Cluster<'a> {
 
     /// The job of a service.
     pub fn job_of(&self, service: &str) -> String {
-        job_name(&self.project, service)
+        self.job_names.get(service).cloned().unwrap_or_else(|| job_name(&self.project, service))
     }
 
     /// Refuses `what` if the cluster has no rows of projects yet.
@@ -192,8 +195,9 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Refuses to guess which of two names a project has.
-    pub async fn check_name(&self, project: &Project) -> Result<(), Failure> {
+    /// Takes the names of jobs from a project's files. It refuses to guess which of two names the project has.
+    pub async fn use_files(&mut self, project: &Project) -> Result<(), Failure> {
+        self.job_names = project.services().map(|(name, _)| (name.clone(), project.job_of(name))).collect();
         let Project { name, former_name, .. } = project;
         if former_name != name
             && !former_name.is_empty()
@@ -217,7 +221,7 @@ impl<'a> Cluster<'a> {
         if self.row.has_docker_defaults {
             self.check_format("--defaults docker")?;
         }
-        self.check_name(project).await?;
+        self.use_files(project).await?;
         let volumes = self.reported_volumes(project).await?;
         self.row.ignores_restart |=
             self.stored_row.is_none() && volumes.iter().any(|(_, it)| it.project == self.project);
