@@ -46,6 +46,7 @@ pub mod task;
 pub mod units;
 mod upload;
 mod vm;
+mod worker_names;
 mod workflow;
 mod workstation;
 

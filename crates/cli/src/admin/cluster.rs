@@ -6,11 +6,11 @@ use cairn_model::proto::v1::{self, command::Kind, reply};
 use cairn_model::proto::v1::{Member, StatusReply};
 use cairn_model::rules::damage::Subject;
 use cairn_model::rules::member::is_server;
+use cairn_model::rules::task;
 use cairn_sdk::client::Client;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::worker;
 use crate::units::bytes_text;
 use crate::{Connection, Failure, Output, output};
 
@@ -129,8 +129,8 @@ pub(super) async fn remove(client: &Client, id: NodeId, output: Output) -> Resul
     // Without a majority this fails, and the removal says why.
     let mut stranded = cairn_operate::volume::on_worker(client, id).await.unwrap_or_default();
     stranded.extend(super::volume::of_services_on(client, id).await.unwrap_or_default());
-    let held = super::worker::held_tasks(client, id).await.unwrap_or_default();
-    let worker = if stranded.is_empty() { String::new() } else { super::worker::title(client, id.0).await };
+    let held = held_tasks(client, id).await.unwrap_or_default();
+    let worker = if stranded.is_empty() { String::new() } else { crate::worker_names::title(client, id.0).await };
     client.remove_member(id).await?;
     if !held.is_empty() {
         tell!("warning: these tasks may still run there, and wait for their `disconnect`: {}", held.join(", "));
@@ -226,7 +226,7 @@ async fn repair(client: &Client, delete: Option<&Subject>, output: Output) -> Re
 
 /// A server that runs no tasks has no name, so the host of its address stands for it, unless a worker is called so.
 async fn id_of(client: &Client, name: &WorkerName) -> Result<NodeId, Failure> {
-    let found = worker::id_of(client, name).await;
+    let found = crate::worker_names::id_of(client, name).await;
     let (WorkerName::Name(host), Err(Failure::Refused(_))) = (name, &found) else { return found };
     let members: Vec<Member> = client.status().await?.members.into_iter().filter_map(|row| row.member).collect();
     let is_member = |id| members.iter().any(|member| member.id == id && member.role() != v1::MemberRole::Removed);
@@ -244,4 +244,11 @@ async fn id_of(client: &Client, name: &WorkerName) -> Result<NodeId, Failure> {
             Err(Failure::Refused(format!("members {} and {} are both on {host}; use an id", one.id, other.id)))
         }
     }
+}
+
+/// The names of the tasks with `disconnect` on a worker.
+pub(super) async fn held_tasks(client: &Client, id: NodeId) -> Result<Vec<String>, Failure> {
+    let mut tasks = crate::task::list(&client.in_namespace("")).await?;
+    tasks.retain(|it| !task::disconnect(it).is_zero() && task::current(it).is_some_and(|it| it.worker == id.0));
+    Ok(tasks.iter().map(|it| task::name(it).to_owned()).collect())
 }

@@ -10,7 +10,7 @@ use cairn_sdk::client::Client;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::worker::id_of;
+use crate::worker_names::id_of;
 use crate::{Failure, Output, output, units};
 
 /// A path of a worker, for a namespace.
@@ -55,7 +55,7 @@ impl PathOfWorker {
             Access::Read => ("read", ""),
             Access::Write => ("read and write", ""),
         };
-        let title = super::worker::title(client, worker).await;
+        let title = crate::worker_names::title(client, worker).await;
         let words =
             format!("containers of namespace {} may {verb} {} on worker {title}{rest}", path.namespace, path.path);
         output::told(output, &document(&path), &[&path.path], format_args!("{words}"));

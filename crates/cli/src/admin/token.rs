@@ -106,10 +106,10 @@ impl TokenCommand {
                 output::one(connection.output, &token_json(&found), &HEAD, &token_row(&found));
             }
             Self::Revoke { id, worker } => {
-                let worker = super::worker::optional_id(&client, worker).await?;
+                let worker = crate::worker_names::optional_id(&client, worker).await?;
                 let (change, what) = match (worker, id.unwrap_or_default()) {
                     (Some(worker), _) => {
-                        let title = super::worker::title(&client, worker.0).await;
+                        let title = crate::worker_names::title(&client, worker.0).await;
                         (Change::RevokeWorker(worker.0), format!("the credential of worker {title}"))
                     }
                     (None, id) => (Change::RevokeToken(id), format!("token {id}")),

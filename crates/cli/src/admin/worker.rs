@@ -1,16 +1,13 @@
 //! `cairn worker`.
 
-use std::collections::BTreeMap;
-
 use cairn_jobs::worker::WorkerName;
 pub(super) use cairn_jobs::worker::status_name;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{Counted, DeclareDead, FreeCachesReply, Member, MemberRole, Worker, WorkerStatus, reply};
+use cairn_model::proto::v1::{Counted, DeclareDead, FreeCachesReply, Member, Worker, WorkerStatus, reply};
 use cairn_model::rules::member::is_server;
 use cairn_model::rules::scheduling::{self, units_of};
 use cairn_model::rules::task;
-pub(crate) use cairn_operate::worker::{Titles, title};
 use cairn_sdk::client::Client;
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -18,7 +15,10 @@ use serde_json::json;
 use super::host_path::{self, Access, PathOfWorker};
 use crate::progress::Stderr;
 use crate::units::bytes_text;
+use crate::worker_names::{Listed, all, find, id_of, title};
 use crate::{Connection, Failure, Output, output};
+
+const HEAD: [&str; 10] = ["ID", "NAME", "ADDRESS", "STATE", "STATUS", "CPU", "MEMORY", "DISK", "FEATURES", "RESOURCES"];
 
 /// The commands for workers.
 #[derive(Subcommand)]
@@ -106,58 +106,6 @@ pub struct Drain {
     move_volumes: bool,
 }
 
-/// A worker, and its member if the caller may see that.
-type Listed = (Worker, Option<Member>);
-
-const HEAD: [&str; 10] = ["ID", "NAME", "ADDRESS", "STATE", "STATUS", "CPU", "MEMORY", "DISK", "FEATURES", "RESOURCES"];
-
-/// All workers, except the removed ones that run nothing.
-async fn all(client: &Client) -> Result<Vec<Listed>, Failure> {
-    let (workers, status) = (client.list_workers().await?, client.status().await?);
-    let mut members: BTreeMap<u64, Member> =
-        status.members.into_iter().filter_map(|row| row.member).map(|it| (it.id, it)).collect();
-    let with_member = |worker: Worker| {
-        let member = members.remove(&worker.id);
-        (worker, member)
-    };
-    Ok(workers
-        .into_iter()
-        .map(with_member)
-        .filter(|it| !is_removed(it) || it.0.status() != WorkerStatus::Offline)
-        .collect())
-}
-
-fn is_removed((_, member): &Listed) -> bool {
-    member.as_ref().is_some_and(|member| member.role() == MemberRole::Removed)
-}
-
-async fn find(client: &Client, name: &WorkerName) -> Result<Listed, Failure> {
-    let all = all(client).await?;
-    let id = name.find(all.iter().filter(|it| !is_removed(it)).map(|it| &it.0)).map_err(Failure::Refused)?.id;
-    Ok(all.into_iter().find(|it| it.0.id == id).unwrap_or_default())
-}
-
-/// An id is not looked up, so it works without a majority, and for a member that is no worker.
-pub(crate) async fn id_of(client: &Client, name: &WorkerName) -> Result<NodeId, Failure> {
-    match name {
-        WorkerName::Id(id) => Ok(*id),
-        WorkerName::Name(_) => Ok(NodeId(find(client, name).await?.0.id)),
-    }
-}
-
-pub(crate) async fn optional_id(client: &Client, name: &Option<WorkerName>) -> Result<Option<NodeId>, Failure> {
-    match name {
-        Some(name) => id_of(client, name).await.map(Some),
-        None => Ok(None),
-    }
-}
-
-/// Formats workers' ids for a column. Only a table for people has their names.
-pub(crate) async fn titles(client: &Client, output: Output) -> impl Fn(u64) -> String + use<> {
-    let title = if output == Output::Table { Some(cairn_operate::worker::titles(client).await) } else { None };
-    move |id| title.as_ref().map_or(id.to_string(), |title| title(id))
-}
-
 fn list(output: Output, workers: &[Listed]) {
     let columns = HEAD.len() - usize::from(workers.iter().all(|it| it.0.counted.is_empty()));
     match output {
@@ -186,17 +134,10 @@ async fn status(client: &Client, name: &WorkerName, output: Output) -> Result<()
     Ok(())
 }
 
-/// The names of the tasks with `disconnect` on a worker.
-pub(super) async fn held_tasks(client: &Client, id: NodeId) -> Result<Vec<String>, Failure> {
-    let mut tasks = crate::task::list(&client.in_namespace("")).await?;
-    tasks.retain(|it| !task::disconnect(it).is_zero() && task::current(it).is_some_and(|it| it.worker == id.0));
-    Ok(tasks.iter().map(|it| task::name(it).to_owned()).collect())
-}
-
 async fn declare_dead(client: &Client, id: NodeId, is_confirmed: bool, output: Output) -> Result<(), Failure> {
     let worker = title(client, id.0).await;
     if !is_confirmed {
-        let tasks = held_tasks(client, id).await?;
+        let tasks = super::cluster::held_tasks(client, id).await?;
         if tasks.is_empty() {
             return Err(Failure::Refused(format!(
                 "no task that you may view has `disconnect` and is on worker {worker}"

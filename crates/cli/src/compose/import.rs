@@ -44,7 +44,7 @@ impl Import {
         let mut services = services(project, &mut setting, installed_builder(), &Stderr, false)?;
         let wanted = self.directories(project, &services, &setting.stored).map_err(Failure::Refused)?;
         let imports = plan(wanted, &mut services, &mut setting).map_err(Failure::Refused)?;
-        let named = crate::admin::worker::optional_id(&cluster.client, &self.worker).await?;
+        let named = crate::worker_names::optional_id(&cluster.client, &self.worker).await?;
         for (owner, directories) in &imports {
             let worker = named.or(linked_home(directories, &services, &setting.stored));
             directories.values().for_each(|path| tell!("copying {} into the volume of {owner}", path.display()));

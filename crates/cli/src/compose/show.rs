@@ -57,7 +57,7 @@ impl Ps {
         const HEAD: [&str; 7] = ["NAME", "SERVICE", "IMAGE", "STATE", "WORKER", "PORTS", "VERSION"];
         let client = &cluster.client;
         let format = self.format.unwrap_or(format);
-        let title = crate::admin::worker::titles(client, format).await;
+        let title = crate::worker_names::titles(client, format).await;
         let mut rows = Vec::new();
         for job in cluster.named(&self.names)? {
             let reply = client.get_job(&job).await?;

@@ -12,9 +12,9 @@ use cairn_operate::job::difference::flat;
 use serde_json::json;
 
 use super::change::client_for;
-use crate::admin::worker::{Titles, titles};
 use crate::progress::Stderr;
 use crate::task::why;
+use crate::worker_names::{Titles, titles};
 use crate::{Connection, Failure, Output, output};
 
 /// Prints what would change if this specification were put.

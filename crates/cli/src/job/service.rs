@@ -132,7 +132,7 @@ pub(super) async fn status(
         causes.retain(|cause| !cause.is_empty());
         waits.insert(task.id, causes.join("; its last attempt: "));
     }
-    let title = crate::admin::worker::titles(client, connection.output).await;
+    let title = crate::worker_names::titles(client, connection.output).await;
     let row = |task: &&Task| {
         vec![
             task::name(task).to_owned(),

@@ -20,6 +20,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
+use super::rows::{key_json, print};
 use super::txn::Txn;
 use super::watch::Watch;
 use crate::output::{bytes_json, printable};
@@ -421,24 +422,4 @@ fn print_event(event: &Event, output: Output) {
             say!("{} {} {what}{}", row.mod_revision, printable(&row.key), before.unwrap_or_default());
         }
     }
-}
-
-pub(crate) fn print(output: Output, rows: &[KeyValue]) {
-    let row = |row: &KeyValue| vec![row.key.clone(), row.mod_revision.to_string().into(), row.value.clone()];
-    output::table(output, &["KEY", "REVISION", "VALUE"], &rows.iter().map(row).collect::<Vec<_>>());
-}
-
-/// A key as a JSON object.
-pub(crate) fn key_json(row: &KeyValue) -> Value {
-    let mut document = json!({
-        "key": bytes_json(&row.key),
-        "value": bytes_json(&row.value),
-        "revision": row.mod_revision,
-        "created": row.create_revision,
-        "version": row.version,
-    });
-    if row.lease != 0 {
-        document["lease"] = json!(LeaseId(row.lease).to_string());
-    }
-    document
 }

@@ -4,6 +4,7 @@ pub(crate) mod bench;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod lock;
+mod rows;
 pub(crate) mod tuple;
 mod txn;
 mod watch;

@@ -15,7 +15,7 @@ use cairn_sdk::client::{revision, with_prefix};
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser};
 use serde_json::{Value, json};
 
-use super::kv::{key_json, print};
+use super::rows::{key_json, print};
 use crate::parse::negatives_are_values;
 use crate::{Connection, Failure, Output, output};
 

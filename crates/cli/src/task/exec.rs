@@ -40,7 +40,7 @@ impl Exec {
             let text = format!(
                 "{} is on worker {}, which is unreachable; see: cairn worker list",
                 name(&task),
-                crate::admin::worker::title(client, attempt.worker).await
+                crate::worker_names::title(client, attempt.worker).await
             );
             return Err(Failure::Refused(text));
         }

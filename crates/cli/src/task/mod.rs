@@ -30,8 +30,8 @@ use serde_json::{Value, json};
 use self::printer::{Printer, Selection};
 use self::show::{show, show_from};
 pub(crate) use self::spec::{Spec, variable};
-use crate::admin::worker::{Titles, titles};
 use crate::units::{bytes_text, span, time_text, whole};
+use crate::worker_names::{Titles, titles};
 use crate::{Connection, Failure, Output, output};
 
 /// Interval between polls for the end of a task.

@@ -6,7 +6,7 @@ use cairn_model::rules::task::current;
 use serde_json::{Value, json};
 
 use super::{name, phase_name, phase_text};
-use crate::admin::worker::Titles;
+use crate::worker_names::Titles;
 use crate::{Output, output};
 
 /// The columns of [`scores`].

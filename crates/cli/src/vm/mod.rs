@@ -25,7 +25,6 @@ use serde_json::json;
 
 use self::create::{Create, Import};
 use self::status::{SUSPENDED, find, list, status};
-use crate::admin::worker;
 use crate::job::service;
 use crate::progress::Stderr;
 use crate::task::printer::Selection;
@@ -248,7 +247,7 @@ impl VmCommand {
                     connection,
                     &client,
                     vm,
-                    (worker::optional_id(&client, to).await?, *suspend),
+                    (crate::worker_names::optional_id(&client, to).await?, *suspend),
                     *cancel,
                 )
                 .await?;
@@ -268,7 +267,7 @@ impl VmCommand {
                 client.stop_job(vm, true).await?;
                 let words = match wait_until_off(&client, vm).await? {
                     true if is_offline => {
-                        let worker = crate::admin::worker::title(&client, home).await;
+                        let worker = crate::worker_names::title(&client, home).await;
                         format!("{vm} is removed; worker {worker} deletes its disk when it is back")
                     }
                     true => format!("{vm} is removed; its worker deletes its disk"),

@@ -9,7 +9,7 @@ use cairn_model::rules::network::{FEATURE, domain};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::admin::worker::{Titles, titles};
+use crate::worker_names::{Titles, titles};
 use crate::{Connection, Failure, Output, output};
 
 /// The commands for private networks.

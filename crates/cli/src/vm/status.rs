@@ -15,9 +15,9 @@ use cairn_model::rules::vm;
 use cairn_sdk::client::Client;
 use serde_json::{Value, json};
 
-use crate::admin::worker::{Titles, titles};
 use crate::job::service;
 use crate::units::{bytes_text, time_text};
+use crate::worker_names::{Titles, titles};
 use crate::{Connection, Failure, Output, output};
 
 /// The state of a VM that resumes from saved memory.

@@ -26,8 +26,8 @@ use cairn_model::transfer::checksum;
 use cairn_sdk::client::{Client, ClientError};
 use cairn_sys::terminal::progress::Bar;
 
-use crate::admin::worker::{Titles, title, titles};
 use crate::vm::archive::download;
+use crate::worker_names::{Titles, title, titles};
 use crate::{Failure, Output};
 
 /// How long a worker may take to list, or to finish, a volume with millions of files.

@@ -13,10 +13,10 @@ use clap::Args;
 use serde_json::json;
 
 use crate::admin::maintenance::{Depth, verification_text};
-use crate::admin::worker::{optional_id, title};
 use crate::job::file::{self, Vars};
 use crate::progress::Stderr;
 use crate::units::{bytes_text, past_time, time_text};
+use crate::worker_names::{optional_id, title};
 use crate::{Connection, Failure, Output, output};
 
 /// Which backups to read, and where.

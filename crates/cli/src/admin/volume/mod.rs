@@ -15,10 +15,10 @@ use cairn_sdk::client::{Client, ClientError};
 use clap::Subcommand;
 use serde_json::json;
 
-use super::worker::{Titles, id_of, optional_id, titles};
 use crate::progress::Stderr;
 use crate::units::bytes_text;
 use crate::vm::orders;
+use crate::worker_names::{Titles, id_of, optional_id, titles};
 use crate::{Connection, Failure, Output, output};
 
 /// The commands for volumes.
@@ -204,7 +204,7 @@ impl VolumeCommand {
                     (optional_id(&client, worker).await?, *replace),
                 )
                 .await?;
-                let worker = super::worker::title(&client, home).await;
+                let worker = crate::worker_names::title(&client, home).await;
                 let words = format_args!("{owner} has the imported volume, on worker {worker}");
                 output::told(
                     connection.output,
@@ -239,7 +239,7 @@ async fn decide(
 ) -> Result<(), Failure> {
     let name = find(client, all, name).map_or(name, |volume| &volume.name);
     let copy = rows(all).into_iter().find(|row| row.name == name && row.worker == worker.0).and_then(|row| row.copy);
-    let title = super::worker::title(client, worker.0).await;
+    let title = crate::worker_names::title(client, worker.0).await;
     let missing = || Failure::Refused(format!("worker {title} has no volume {name}; see: cairn volume list"));
     client.decide_copy(DecideCopy { worker: worker.0, copy: Some(copy.ok_or_else(missing)?.clone()), adopts }).await?;
     let words = match adopts {
