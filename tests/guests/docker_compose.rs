@@ -168,13 +168,16 @@ fn a_deploy_is_planned_loses_nothing_by_omission_and_is_reverted() {
 
     set(2, &good);
     let plan = lab.done(&format!("{UP} --dry-run -o simple"));
-    assert!(plan.contains("shop-db\tkeep") && plan.contains("shop-web\tupdate\tenv"), "{plan}");
+    assert!(plan.contains("shop-db\tnone") && plan.contains("shop-web\tupdate\tenv"), "{plan}");
     assert_eq!(release(), "1");
     lab.done(&format!("{UP} --note second"));
     assert_eq!(release(), "2");
     assert!(lab.done("deploy list").contains("second"));
     lab.done("compose revert");
     assert_eq!(release(), "1");
+
+    set(3, "TO=");
+    lab.refused(&format!("{UP} --strict"), "is empty");
 
     // A new shell lacks the variable.
     set(3, "");
@@ -193,6 +196,7 @@ fn a_deploy_is_planned_loses_nothing_by_omission_and_is_reverted() {
     lab.done("compose exec db touch /data/row");
     lab.sh(HUB, rename);
     lab.refused(&format!("{UP} --remove-orphans"), "x-cairn-renamed-from");
+    lab.refused(&format!("{UP} -f compose.yaml --remove-orphans --strict"), "the backups of shop-db");
     lab.sh(HUB, "sed -i 's/^  pg: {/& x-cairn-renamed-from: db,/' compose.yaml");
     lab.done(&format!("{UP} --strict"));
     assert_eq!(lab.done("compose exec pg ls /data"), "row");

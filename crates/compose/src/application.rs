@@ -95,7 +95,7 @@ pub(crate) fn read(project: &Project, setting: &mut Setting, builder: Builder, n
     if services.is_empty() {
         top.error("services", "there is none, or none without a profile; --profile chooses one");
     }
-    for name in project.variables.unset.borrow().iter() {
+    for name in project.unset_variables() {
         top.warn(&format!("${name}"), "not set, so an empty text is used");
     }
     link(&mut services, &top);

@@ -94,7 +94,7 @@ impl Project {
 
     /// The variables that were used without a value or a default.
     pub fn unset_variables(&self) -> Vec<String> {
-        self.variables.unset.borrow().iter().cloned().collect()
+        self.variables.unset.borrow().iter().filter(|name| !name.ends_with(crate::variables::EMPTY)).cloned().collect()
     }
 
     /// All services of the file, whatever their profiles.

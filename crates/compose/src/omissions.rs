@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
+use crate::variables::EMPTY;
+
 /// Precedes the name of each unset variable, at the end of a value. No variable can have a zero byte.
 const MARK: &str = "\0unset:";
 
@@ -18,6 +20,8 @@ pub struct Omissions {
     pub route: BTreeSet<String>,
     /// In `x-cairn.backup`.
     pub backup: BTreeSet<String>,
+    /// The variables in either that are set to nothing, as CI systems do for a missing one. That may be meant.
+    pub empty: BTreeSet<String>,
 }
 
 /// Marks a value that was interpolated with these unset variables. `path` has a dot before each of its keys.
@@ -49,6 +53,10 @@ pub(crate) fn take(document: &mut Value) -> BTreeMap<String, Omissions> {
             }
         }
         unmark(service, &mut BTreeSet::new());
+        for unset in [&mut omissions.route, &mut omissions.backup] {
+            let empty = unset.extract_if(.., |name| name.ends_with(EMPTY));
+            omissions.empty.extend(empty.map(|name| name.replace(EMPTY, "")));
+        }
         all.insert(name.clone(), omissions);
     }
     all

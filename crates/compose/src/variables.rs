@@ -8,11 +8,13 @@ use crate::Checkout;
 /// A value after interpolation. A few lines that each repeat the one before could otherwise fill the memory.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 const NESTING_MAX: usize = 32;
+/// Follows the name of a variable that is set to nothing.
+pub(crate) const EMPTY: char = '=';
 
 #[derive(Default)]
 pub(crate) struct Variables {
     pub(crate) values: BTreeMap<String, String>,
-    /// Those that were used without a value or a default.
+    /// Those that were used without a value or a default, and with [`EMPTY`] those whose value is empty.
     pub(crate) unset: RefCell<BTreeSet<String>>,
     /// For a variable of an environment file, the unset ones that its value was made of.
     pub(crate) incomplete: RefCell<BTreeMap<String, BTreeSet<String>>>,
@@ -92,7 +94,11 @@ impl Variables {
         match (operation.strip_prefix(':').unwrap_or(operation).split_at_checked(1), value) {
             _ if name.is_empty() => Err(invalid()),
             (None, value) if operation.is_empty() => {
-                self.unset.borrow_mut().extend(value.is_none().then(|| name.into()));
+                if value.is_none() {
+                    self.unset.borrow_mut().insert(name.into());
+                } else if self.values.get(name).is_some_and(String::is_empty) {
+                    self.unset.borrow_mut().insert(format!("{name}{EMPTY}"));
+                }
                 Ok(value.cloned().unwrap_or_default())
             }
             (Some(("-" | "?", _)), Some(value)) => Ok(value.clone()),

@@ -76,3 +76,24 @@ fn a_deploy_that_has_ended_changes_neither_the_project_nor_a_job() {
         cluster.root(command("a:2")).unwrap();
     }
 }
+
+#[test]
+fn a_deploy_of_a_project_supersedes_those_of_its_services() {
+    for (format, older, newer, is_superseded) in [
+        (NEWEST, "compose/shop/web", "compose/shop", true),
+        (NEWEST, "compose/shop/web", "compose/shop/db", false),
+        (NEWEST, "compose/shop2", "compose/shop", false),
+        (NEWEST, "jobs/web", "jobs", false),
+        (ROUTES, "compose/shop/web", "compose/shop", false),
+    ] {
+        let mut cluster = Cluster::new(format, json!({}));
+        for (id, folder) in [("a:1", older), ("a:2", newer)] {
+            let begin = json!({"namespace": "a", "folder": format!("a:{folder}")});
+            cluster.root(json!({"change_deploy": {"begin": begin}})).unwrap();
+            cluster.root(json!({"change_deploy": {"proceed": id}})).unwrap();
+        }
+        let mut put = site("a:web", &[]);
+        put["put_job"]["deploy"] = json!("a:1");
+        assert_eq!(cluster.root(put).is_err(), is_superseded, "{older} and {newer} in format {format}");
+    }
+}

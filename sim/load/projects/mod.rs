@@ -190,8 +190,10 @@ impl Drill {
                 self.until("the fixed port has left its host", || self.port_host() == port_host).await
             }
             Incident::UpdateAndRevert => {
+                let port_host = self.port_host();
                 self.deploy(next).await?;
-                self.revert_to(before).await
+                self.revert_to(before).await?;
+                self.until("the fixed port has left its host", || self.port_host() == port_host).await
             }
             Incident::TwoAtOnce => {
                 let other = match self.rng.range(0, 3) {
@@ -251,7 +253,11 @@ impl Drill {
                 let bare = Release { has_override: false, ..next.clone() };
                 self.expect_no_change(&Command::Up(bare.clone(), Flags { is_strict: true, ..Flags::default() }), false)
                     .await?;
+                let backups = self.backups();
                 self.repeat(&up(&bare)).await?;
+                if self.backups() == backups {
+                    return Err("no backup has preceded the update that dropped the backups".into());
+                }
                 self.await_problem(true).await?;
                 if self.rng.chance(500) {
                     self.revert_to(before).await?

@@ -111,7 +111,12 @@ impl Ps {
                 .iter()
                 .for_each(|it| say!("{it}"));
         } else if format == Output::Json {
-            let object = |row: Vec<String>| Value::from_iter(HEAD.map(str::to_lowercase).into_iter().zip(row));
+            let object = |mut row: Vec<String>| {
+                let version = row.pop().and_then(|version| version.parse::<u64>().ok());
+                let mut object = Value::from_iter(HEAD.map(str::to_lowercase).into_iter().zip(row));
+                object["version"] = version.into();
+                object
+            };
             output::json(&rows.into_iter().map(object).collect());
         } else {
             // Scripts count on the columns of `-o simple`.

@@ -80,7 +80,11 @@ impl Source {
         let (name, project) = match (&self.project_name, self.load()) {
             (_, Ok(project)) => (project.name.clone(), Some(project)),
             (Some(name), Err(_)) => (label(name), None),
-            (None, Err(fault)) => return Err(fault.into()),
+            (None, Err(fault)) => {
+                return Err(Failure::Refused(format!(
+                    "{fault}; with -p and the project's name, this command needs no file"
+                )));
+            }
         };
         let mut cluster = read_cluster(connection, &name).await?;
         if let Some(project) = &project {

@@ -8,7 +8,7 @@ use cairn_model::proto::v1::{RouteClaim, UnconfirmedDrop};
 use cairn_model::rules::namespace;
 use cairn_model::rules::task::cut;
 use cairn_state::table::View;
-use cairn_state::{job, route};
+use cairn_state::{job, route, volume};
 
 use super::Findings;
 
@@ -48,9 +48,10 @@ pub(super) fn examine(rows: &View, findings: &mut Findings) -> Result<(), Fault>
     Ok(())
 }
 
+/// A job that is gone lacks them only if others still use its volumes.
 fn lacks_backups(rows: &View, name: &str) -> Result<bool, Fault> {
     match job::find(rows, name)? {
         Some(job) => Ok(job::spec(rows, &job)?.backup.is_none()),
-        None => Ok(false),
+        None => Ok(volume::all(rows)?.iter().any(|it| it.job == name && !it.is_deleted && !it.sharers.is_empty())),
     }
 }

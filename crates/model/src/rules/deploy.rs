@@ -33,6 +33,15 @@ impl DeployState {
     }
 }
 
+/// How the folder of a Compose project's deploys begins. No directory's name has a slash.
+pub const PROJECT_PREFIX: &str = "compose/";
+
+/// Whether one folder stands for some services of the project that the other stands for.
+pub fn is_part_of_project(folder: &str, project: &str) -> bool {
+    let is_project = super::namespace::split(project).1.starts_with(PROJECT_PREFIX);
+    is_project && folder.strip_prefix(project).is_some_and(|services| services.starts_with('/'))
+}
+
 /// Splits an id into its namespace and its number.
 ///
 /// # Errors

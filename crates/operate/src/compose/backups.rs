@@ -9,7 +9,7 @@ use cairn_compose::Service;
 use cairn_compose::application::select;
 use cairn_jobs::status::newest;
 use cairn_jobs::{note, warning};
-use cairn_model::proto::v1::JobSpec;
+use cairn_model::proto::v1::{JobSpec, UnconfirmedDrop};
 use cairn_model::rules::backup::job_of;
 use cairn_model::rules::restore::IS_HELD;
 use cairn_model::rules::service::is_alike;
@@ -26,6 +26,7 @@ pub(super) async fn precede_updates(
     preparation: &Preparation<'_>,
     services: &[Service],
     checked: &Checked,
+    confirmed: &[UnconfirmedDrop],
 ) -> Result<(), Failure> {
     let Preparation { cluster, setting, all, .. } = preparation;
     let (client, progress, planned) = (&cluster.client, cluster.progress, checked.planned(cluster));
@@ -40,6 +41,12 @@ pub(super) async fn precede_updates(
         BTreeSet::from_iter(used.iter().flat_map(|service| service.owners.values()).map(|owner| job_of(owner)));
     jobs.retain(|job| {
         let policy = planned.get(job).and_then(|spec| spec.backup.as_ref());
+        if policy.is_none() && planned.contains_key(job) {
+            // The files may lack the settings by mistake, and this is the last chance to use the stored ones.
+            let stored = cluster.jobs.get(*job).and_then(|spec| spec.backup.as_ref());
+            let is_confirmed = confirmed.iter().any(|drop| drop.job == *job && drop.route.is_empty());
+            return !is_confirmed && stored.is_some_and(|policy| policy.precedes_updates);
+        }
         let writes_early = |other: &Service| {
             let mounts_it = other.job != *job && other.owners.values().any(|owner| job_of(owner) == *job);
             mounts_it && (other.runs_once || updated.contains(&other.name))
@@ -61,7 +68,7 @@ pub(super) async fn precede_updates(
             );
         }
     }
-    for job in &jobs {
+    for job in jobs.iter().filter(|job| planned[**job].backup.is_some()) {
         apply_settings(cluster, job, planned[job]).await?;
     }
     for held in setting.stored.volumes.iter().filter(|held| held.is_own && jobs.contains(job_of(&held.owner))) {

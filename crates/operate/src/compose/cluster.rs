@@ -7,6 +7,7 @@ use cairn_compose::application::Setting;
 use cairn_compose::load::job_name;
 use cairn_compose::secrets::Prefixes;
 use cairn_compose::volumes::Held;
+use cairn_jobs::note;
 use cairn_jobs::progress::Progress;
 use cairn_jobs::status::{Health, health};
 use cairn_model::proto::v1::command::Kind;
@@ -85,7 +86,9 @@ impl<'a> Cluster<'a> {
     pub(super) async fn refresh(&mut self) -> Result<(), Failure> {
         self.jobs = jobs_of(&self.client, &self.namespace).await?;
         if self.has_history {
-            self.row.checkpoints = self.client.get_project(&self.project).await?.unwrap_or_default().checkpoints;
+            let stored = self.client.get_project(&self.project).await?.unwrap_or_default();
+            self.row.checkpoints = stored.checkpoints;
+            self.row.is_unsettled = stored.is_unsettled;
         }
         Ok(())
     }
@@ -133,6 +136,26 @@ impl<'a> Cluster<'a> {
     pub(super) async fn put_row(&self, row: v1::Project, deletes: bool) -> Result<(), ClientError> {
         let deploy = if self.has_history { self.deploy.clone() } else { String::new() };
         self.client.execute(Kind::PutProject(PutProject { project: Some(row), deletes, deploy })).await.map(drop)
+    }
+
+    /// Waits for the run of a job that runs once, if that has begun, and returns whether it has. With `cancels`, a run that
+    /// has not begun is stopped.
+    pub(super) async fn finish_run(
+        &self,
+        name: &str,
+        stored: &v1::GetJobReply,
+        cancels: bool,
+    ) -> Result<bool, Failure> {
+        let Some(run) = stored.runs.last().filter(|run| run.phase() == v1::RunPhase::Running) else { return Ok(false) };
+        let has_begun = run.steps.iter().any(|step| step.phase() == v1::TaskPhase::Running);
+        if has_begun {
+            let job = self.client.qualified(name);
+            note!(self.progress, "{job}: an earlier run comes first; to end it: cairn job stop {job}");
+            job::run::await_run(&self.client, self.progress, &job, run.run).await?;
+        } else if cancels {
+            self.stop(&[name.into()], false).await?;
+        }
+        Ok(has_begun)
     }
 
     /// The project's jobs.

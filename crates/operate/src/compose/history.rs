@@ -11,6 +11,7 @@ use cairn_model::proto::v1::{self, CheckpointJob, ProjectCheckpoint};
 use cairn_model::wire::Wire as _;
 use cairn_sdk::client::ClientError;
 
+use super::ports::{fixed_ports, workers_with};
 use super::{Cluster, ONE_OFF_INFIX};
 use crate::Failure;
 
@@ -18,12 +19,19 @@ impl Cluster<'_> {
     /// The last good version of each of the project's jobs.
     pub(super) async fn checkpoint(&self) -> Result<ProjectCheckpoint, Failure> {
         let mut jobs = Vec::new();
-        for (name, _) in self.own().filter(|(name, _)| !name.contains(ONE_OFF_INFIX)) {
+        for (name, spec) in self.own().filter(|(name, _)| !name.contains(ONE_OFF_INFIX)) {
             let reply = self.client.get_job(name).await?;
             let Some(job) = reply.job.filter(|job| !job.removed) else { continue };
             let good = reply.versions.iter().find(|it| it.version == job.good_version);
             if let Some(version) = good.or(reply.versions.last()) {
-                jobs.push(CheckpointJob { name: name.clone(), version: version.version, put_ms: version.put_ms });
+                let ports = fixed_ports(spec);
+                jobs.push(CheckpointJob {
+                    name: name.clone(),
+                    version: version.version,
+                    put_ms: version.put_ms,
+                    port_homes: Vec::from_iter(workers_with(&ports, &reply.instances)),
+                    ports: Vec::from_iter(ports),
+                });
             }
         }
         Ok(ProjectCheckpoint { jobs })

@@ -9,6 +9,7 @@ use cairn_model::proto::v1::{JobSpec, Route, RouteClaim, UnconfirmedDrop};
 use cairn_model::rules::backup::job_of;
 use cairn_model::rules::namespace;
 use cairn_model::rules::route::{self, claims};
+use cairn_model::rules::volume::sharing;
 use serde_json::{Value, json};
 
 use super::Cluster;
@@ -27,6 +28,14 @@ pub(super) fn refuse_unset(services: &[Service]) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Says which variable in a route or a backup is empty, if one is.
+pub(super) fn describe_empty(services: &[Service]) -> Option<String> {
+    let (service, variable) = services.iter().find_map(|it| Some((&it.name, it.omissions.empty.first()?)))?;
+    Some(format!(
+        "service {service}: ${variable} in its route or its backup is empty; if that is meant, write ${{{variable}:-}}"
+    ))
 }
 
 fn named(unset: &BTreeSet<String>) -> String {
@@ -90,10 +99,14 @@ pub(super) fn drops(cluster: &Cluster<'_>, planned: &Planned<'_>) -> Vec<Unconfi
     drops
 }
 
-/// A route may pass to another job. The backups of a job that is removed end with its writes.
+/// A route may pass to another job. A job that is removed needs no backups, unless others still mount its volume.
 pub(super) fn is_missing(UnconfirmedDrop { job, route }: &UnconfirmedDrop, planned: &Planned<'_>) -> bool {
     if route.is_empty() {
-        planned.get(&**job).is_some_and(|spec| spec.backup.is_none())
+        let mut owners = planned.values().filter_map(|spec| route::options_of(spec)).flat_map(sharing::owners);
+        match planned.get(&**job) {
+            Some(spec) => spec.backup.is_none(),
+            None => owners.any(|owner| namespace::split(job_of(owner)).1 == job),
+        }
     } else {
         planned.values().flat_map(|spec| claims(spec)).all(|claim| claim.name() != *route)
     }

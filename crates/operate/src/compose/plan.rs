@@ -7,6 +7,7 @@ use cairn_jobs::note;
 use cairn_jobs::progress::Progress;
 use cairn_jobs::status::newest;
 use cairn_model::proto::v1::{GetJobReply, JobSpec};
+use cairn_model::rules::deploy::PROJECT_PREFIX;
 
 use super::Cluster;
 use crate::Failure;
@@ -14,8 +15,6 @@ use crate::apply::Action;
 use crate::deploy::Record;
 use crate::job::difference::changed_keys;
 
-/// How the folder of a project's deploys begins. No directory's name has a slash.
-const FOLDER_PREFIX: &str = "compose/";
 /// Longer lists of services become a hash.
 const SELECTION_BYTES_MAX: usize = 100;
 /// The settings that one line of a plan names.
@@ -69,14 +68,14 @@ pub(super) fn summary(changes: &[Change]) -> String {
 
 /// The project whose deploy has this folder, which has no namespace. The named services follow it after a slash.
 pub fn project_of(folder: &str) -> Option<&str> {
-    folder.strip_prefix(FOLDER_PREFIX)
+    folder.strip_prefix(PROJECT_PREFIX)
 }
 
 impl<'a> Cluster<'a> {
-    /// Begins a stored deploy, which all further changes belong to. It supersedes only those of the same `services`, so
-    /// that the pipelines of two services do not stop each other.
+    /// Begins a stored deploy, which all further changes belong to. With `services` it supersedes only those of the same
+    /// ones, so that the pipelines of two services do not stop each other.
     pub(super) async fn begin_deploy(&mut self, services: &[String], note: &str) -> Result<Record<'a>, Failure> {
-        let mut folder = format!("{FOLDER_PREFIX}{}", self.project);
+        let mut folder = format!("{PROJECT_PREFIX}{}", self.project);
         if !services.is_empty() {
             let names = Vec::from_iter(BTreeSet::from_iter(services.iter().map(String::as_str))).join(",");
             folder += &format!("/{}", if names.len() > SELECTION_BYTES_MAX { short_hash(&names) } else { names });

@@ -7,7 +7,7 @@ use cairn_compose::service::Dependency;
 use cairn_jobs::note;
 use cairn_jobs::status::{Health, health};
 use cairn_model::limits::{KILL_GRACE_MAX, RETIRE_PAUSE};
-use cairn_model::proto::v1::{JobSpec, Task};
+use cairn_model::proto::v1::{JobSpec, ProjectCheckpoint, Task};
 use cairn_model::rules::route::options_of;
 use cairn_model::rules::task::{current, is_ended};
 
@@ -30,8 +30,24 @@ pub(super) fn fixed_ports(spec: &JobSpec) -> BTreeSet<u32> {
     ports.map(|port| port.number).filter(|number| *number > 0).collect()
 }
 
+/// The workers on which some instances have one of these ports open.
+pub(super) fn workers_with(ports: &BTreeSet<u32>, instances: &[Task]) -> BTreeSet<u64> {
+    instances.iter().filter(|task| is_open_in(ports, task)).filter_map(current).map(|attempt| attempt.worker).collect()
+}
+
+fn is_open_in(ports: &BTreeSet<u32>, task: &Task) -> bool {
+    let mut open = task.instance.iter().flat_map(|instance| &instance.ports);
+    !is_ended(task) && open.any(|port| ports.contains(&port.number))
+}
+
 impl Handover {
-    pub(super) async fn find(cluster: &Cluster<'_>, job: &str, planned: &Planned<'_>) -> Result<Self, Failure> {
+    /// A command that was killed may have closed the ports already. Then `earlier` says where they were.
+    pub(super) async fn find(
+        cluster: &Cluster<'_>,
+        job: &str,
+        planned: &Planned<'_>,
+        earlier: Option<&ProjectCheckpoint>,
+    ) -> Result<Self, Failure> {
         let ports = |spec: Option<&JobSpec>| spec.map(fixed_ports).unwrap_or_default();
         let gained = &ports(planned.get(job).copied()) - &ports(cluster.jobs.get(job));
         let mut handover = Self::default();
@@ -41,16 +57,16 @@ impl Handover {
                 handover.givers.push(giver.clone());
                 handover.ports.extend(given);
                 let instances = cluster.client.get_job(giver).await?.instances;
-                let holders = Vec::from_iter(instances.iter().filter(|task| handover.is_open_in(task)));
-                handover.homes.extend(holders.into_iter().filter_map(current).map(|attempt| attempt.worker));
+                handover.homes.extend(workers_with(&handover.ports, &instances));
+            }
+        }
+        if handover.homes.is_empty() {
+            let holders = earlier.iter().flat_map(|checkpoint| &checkpoint.jobs);
+            for holder in holders.filter(|holder| holder.ports.iter().any(|port| gained.contains(port))) {
+                handover.homes.extend(&holder.port_homes);
             }
         }
         Ok(handover)
-    }
-
-    fn is_open_in(&self, task: &Task) -> bool {
-        let mut open = task.instance.iter().flat_map(|instance| &instance.ports);
-        !is_ended(task) && open.any(|port| self.ports.contains(&port.number))
     }
 
     /// Makes the taker wait for the updates of the givers, unless those wait for the taker.
@@ -68,7 +84,7 @@ impl Handover {
     /// start on another worker, and stay there.
     pub(super) async fn await_closed(&self, cluster: &Cluster<'_>) -> Result<(), Failure> {
         let is_leaving =
-            |task: &Task| self.is_open_in(task) && matches!(health(task), Health::Leaving | Health::Stopping);
+            |task: &Task| is_open_in(&self.ports, task) && matches!(health(task), Health::Leaving | Health::Stopping);
         for giver in &self.givers {
             for polls in 0..(RETIRE_PAUSE + KILL_GRACE_MAX).as_millis() / POLL_INTERVAL.as_millis() {
                 if !cluster.client.get_job(giver).await?.instances.iter().any(is_leaving) {

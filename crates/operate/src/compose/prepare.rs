@@ -322,9 +322,9 @@ impl<'a> Preparation<'a> {
         // Two databases must not open the same files.
         let shares = |orphan: &&String| service.owners.values().any(|owner| uses(&cluster.jobs[*orphan], owner));
         match orphans.iter().find(shares) {
-            Some(orphan) if !self.removes_orphans && !cluster.jobs.contains_key(job) => {
-                Err(format!("{orphan} has left the file, and still uses its volume; add --remove-orphans"))
-            }
+            Some(orphan) if !self.removes_orphans && !cluster.jobs.contains_key(job) => Err(format!(
+                "{orphan} has left the file, and still uses its volume; add --remove-orphans, or x-cairn-renamed-from to keep its job"
+            )),
             _ => Ok(()),
         }
     }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use cairn_compose::Project;
 use cairn_jobs::change::is_same;
-use cairn_jobs::note;
 use cairn_jobs::rollout::Goal;
 use cairn_jobs::status::newest;
+use cairn_jobs::{note, warning};
 use cairn_model::proto::v1::{CheckpointJob, JobSpec, ProjectCheckpoint, RouteClaim};
 use cairn_model::rules::backup::has_volumes;
 use cairn_model::rules::format;
@@ -14,8 +14,9 @@ use cairn_model::rules::route::claims;
 use futures_util::future::join_all;
 
 use super::control::stages;
+use super::omissions::Planned;
 use super::plan::{self, Change};
-use super::ports::fixed_ports;
+use super::ports::{Handover, fixed_ports};
 use super::{Cluster, Done, ONE_OFF_INFIX};
 use crate::Failure;
 use crate::apply::Action;
@@ -35,6 +36,7 @@ struct Target {
     version: u64,
     /// That version, perhaps with the job's present backups.
     spec: JobSpec,
+    handover: Handover,
 }
 
 impl Cluster<'_> {
@@ -80,7 +82,7 @@ impl Cluster<'_> {
         };
         let mut changes = Vec::new();
         let mut targets = BTreeMap::new();
-        for CheckpointJob { name, version, put_ms } in &checkpoint.jobs {
+        for CheckpointJob { name, version, put_ms, .. } in &checkpoint.jobs {
             let stored = self.client.get_job(name).await?;
             let is_kept = stored.job.as_ref().is_some_and(|job| !job.removed);
             let found = stored.versions.iter().find(|it| is_kept && it.version == *version && it.put_ms == *put_ms);
@@ -91,7 +93,7 @@ impl Cluster<'_> {
                 )));
             };
             // A put would run it, and a migration is not undone by running an older one.
-            if spec.service.is_none() && spec.schedule.is_empty() {
+            if runs_once(&spec) {
                 continue;
             }
             if spec.backup.is_none() && has_volumes(&spec) {
@@ -100,18 +102,28 @@ impl Cluster<'_> {
             let mut change = Change::of(name, &spec, &stored);
             match change.action {
                 Action::Update => check::check_stored(&self.client, &spec).await?,
-                // It was stopped, or has finished, with the right version.
+                // A user stops a service to restore its data before the revert.
+                Action::Start if stored.job.as_ref().is_some_and(|job| job.stopped && job.finished.is_none()) => {}
+                // It has finished with the right version.
                 Action::Start => change.action = Action::Keep,
                 _ => {}
             }
             if change.action != Action::Keep {
-                targets.insert(name.clone(), Target { version: *version, spec });
+                targets.insert(name.clone(), Target { version: *version, spec, handover: Handover::default() });
             }
             changes.push(change);
         }
         let is_new =
             |name: &&String| !name.contains(ONE_OFF_INFIX) && checkpoint.jobs.iter().all(|job| job.name != **name);
         changes.extend(self.own().map(|(name, _)| name).filter(is_new).map(|name| Change::removal(name)));
+        let mut planned =
+            Planned::from_iter(self.own().filter(|(name, _)| !is_new(name)).map(|(name, it)| (&**name, it)));
+        planned.extend(targets.iter().map(|(name, target)| (&**name, &target.spec)));
+        let mut handovers = Vec::new();
+        for name in targets.keys() {
+            handovers.push(Handover::find(self, name, &planned, Some(&checkpoint)).await?);
+        }
+        targets.values_mut().zip(handovers).for_each(|(target, handover)| target.handover = handover);
         Ok(Plan { checkpoint, changes, targets })
     }
 
@@ -130,6 +142,11 @@ impl Cluster<'_> {
             );
         }
         self.update_history(|row| row.is_unsettled = true).await?;
+        for (name, _) in self.own().filter(|(name, it)| runs_once(it) && !name.contains(ONE_OFF_INFIX)) {
+            if self.finish_run(name, &self.client.get_job(name).await?, true).await? {
+                warning!(self.progress, "{name} had begun, and a revert does not undo what it has done to the data");
+            }
+        }
         // A job that the deploy has added stays until the others are back, unless it has their port or their route.
         let added = changes.iter().filter(|change| change.action == Action::Delete).map(|change| change.job.clone());
         let (first, last): (Vec<_>, Vec<_>) =
@@ -160,15 +177,22 @@ impl Cluster<'_> {
         Ok(Done { changes, failures })
     }
 
-    async fn return_job(&self, name: &str, Target { version, spec }: &Target) -> Result<Outcome, Failure> {
+    async fn return_job(&self, name: &str, Target { version, spec, handover }: &Target) -> Result<Outcome, Failure> {
         let (client, progress, tracking) = (&self.client, self.progress, Tracking::Within(&self.deploy));
         let (job, stored) = find(client, name).await?;
         let present = newest(&stored);
-        if is_same(spec, &present) {
+        if is_same(spec, &present) && !job.stopped {
             let after = rollout::newest_event(client, name).await?;
             return rollout::follow(client, progress, name, (job.version, Goal::Update), after).await;
         }
         let mut replaces = Some(job.version);
+        if !handover.homes.is_empty() {
+            // Only a put can say where its ports belong. Like a revert, it waits for no backup.
+            handover.await_closed(self).await?;
+            let port_homes = Vec::from_iter(handover.homes.iter().copied());
+            let put = Put { spec: spec.clone(), replaces, tracking, skips_backup: true, port_homes };
+            return put.deploy(client, progress).await;
+        }
         if spec.service.is_some() && !is_same(spec, &JobSpec { backup: spec.backup.clone(), ..present.clone() }) {
             let revert = verbs::Revert { job: name, version: Some(*version), migrates: false, tracking };
             let outcome = revert.run(client, progress).await?;
@@ -180,6 +204,10 @@ impl Cluster<'_> {
         }
         Put { spec: spec.clone(), replaces, tracking, ..Put::default() }.deploy(client, progress).await
     }
+}
+
+fn runs_once(spec: &JobSpec) -> bool {
+    spec.service.is_none() && spec.schedule.is_empty()
 }
 
 /// Whether two jobs have a fixed port or a route in common.

@@ -98,6 +98,14 @@ impl Secrets {
         Ok(())
     }
 
+    /// Leaves the values of other secrets than these services' alone. The deploy of another service may just have stored one.
+    pub(super) fn limit_to(&mut self, services: &[Service]) {
+        let used = self.prefixes.used(services);
+        let is_version =
+            |place: &str, start: &str| place.strip_prefix(start).is_some_and(|it| it.parse::<u32>().is_ok());
+        self.old.retain(|place| used.values().any(|(start, _)| is_version(place, start)));
+    }
+
     /// Deletes the earlier values that no version of these jobs reads.
     pub(super) async fn prune(mut self, client: &Client, jobs: impl Iterator<Item = &String>) -> Result<(), Failure> {
         for job in jobs {

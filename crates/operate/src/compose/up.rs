@@ -7,8 +7,8 @@ use cairn_compose::imports::{self, Directories};
 use cairn_compose::{Project, Service, volumes};
 use cairn_jobs::change::keep_count;
 use cairn_jobs::progress::Progress;
-use cairn_jobs::{note, warning};
-use cairn_model::proto::v1::{self, RunPhase, UnconfirmedDrop};
+use cairn_jobs::warning;
+use cairn_model::proto::v1::{self, UnconfirmedDrop};
 use cairn_model::rules::format;
 use cairn_model::rules::route::options_of;
 use cairn_model::rules::service::is_alike;
@@ -108,13 +108,18 @@ impl<'a> Up<'a> {
         if self.is_strict {
             omissions::refuse_unset(&services)?;
         }
+        match omissions::describe_empty(&services) {
+            Some(why) if self.is_strict => return Err(Failure::Refused(why)),
+            Some(why) => warning!(preparation.cluster.progress, "{why}"),
+            None => {}
+        }
         warn(preparation, &services);
         let mut checked = preparation.check(&services, uploads).await?;
         let cluster = &preparation.cluster;
         omissions::warn_of_unprotected(cluster.progress, &services, &checked.planned(cluster));
         for job in &mut checked.jobs {
             let waits = job.spec.backup.as_ref().is_some_and(|policy| policy.precedes_updates);
-            job.skips_backup = self.skips_backup && waits;
+            job.skips_backup = self.skips_backup && waits && (cluster.has_history || job.change.is_redefinition());
             if job.skips_backup && !cluster.has_history {
                 let format = format::PLANNED_DEPLOYS;
                 return Err(Failure::Refused(format!(
@@ -177,14 +182,15 @@ impl<'a> Up<'a> {
             let present = cluster.checkpoint().await?;
             cluster.update_history(|row| history::begin_change(row, present)).await?;
         }
+        let unfinished = if cluster.row.is_unsettled { cluster.row.checkpoints.last() } else { None };
         for at in 0..services.len() {
-            let handover = Handover::find(cluster, &services[at].job, &checked.planned(cluster)).await?;
+            let handover = Handover::find(cluster, &services[at].job, &checked.planned(cluster), unfinished).await?;
             handover.order(&mut services, at);
             checked.jobs[at].handover = handover;
         }
         preparation.commit(&checked, &imports, confirmed).await?;
         if !self.skips_backup {
-            backups::precede_updates(preparation, &services, &checked).await?;
+            backups::precede_updates(preparation, &services, &checked, confirmed).await?;
         }
 
         let cluster = &preparation.cluster;
@@ -193,6 +199,9 @@ impl<'a> Up<'a> {
             failures.extend(self.recreate(cluster, &services, &checked.jobs).await?);
         }
         record.check_running().await?;
+        if !self.choices.services.is_empty() {
+            checked.secrets.limit_to(&services);
+        }
         checked.secrets.clone().prune(&cluster.client, cluster.own().map(|(name, _)| name)).await?;
         if failures.is_empty() {
             let planned = checked.planned(cluster);
@@ -265,18 +274,14 @@ fn warn(preparation: &Preparation<'_>, services: &[Service]) {
 async fn deploy(cluster: &Cluster<'_>, planned: &PlannedJob) -> Result<Outcome, Failure> {
     let (client, progress, mut spec) = (&cluster.client, cluster.progress, planned.spec.clone());
     planned.handover.await_closed(cluster).await?;
-    let mut stored = client.get_job(&spec.name).await?;
+    let stored = client.get_job(&spec.name).await?;
     // A scale may have come since the check.
     if planned.keeps_count {
         keep_count(&mut spec, &stored);
     }
-    let earlier = stored.runs.pop().filter(|it| it.phase() == RunPhase::Running);
-    // A run that has not begun gives way to the new one.
-    if let Some(run) = earlier
-        .filter(|it| spec.schedule.is_empty() && it.steps.iter().any(|step| step.phase() == v1::TaskPhase::Running))
-    {
-        note!(progress, "{0}: an earlier run comes first; to end it: cairn job stop {0}", spec.name);
-        job::run::await_run(client, progress, &spec.name, run.run).await?;
+    if spec.schedule.is_empty() {
+        // A run that has not begun gives way to the new one, except under a hold.
+        cluster.finish_run(&planned.change.job, &stored, stored.is_held).await?;
     }
     let put = Put {
         spec,

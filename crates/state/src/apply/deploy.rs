@@ -14,8 +14,8 @@ use cairn_model::proto::v1::change_deploy::Change;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{BeginDeploy, ChangeDeploy, ChangeDeployReply, Deploy, DeployState, EndDeploy, JobNeeds};
 use cairn_model::rules::auth::principal;
-use cairn_model::rules::deploy::parse_id;
-use cairn_model::rules::namespace;
+use cairn_model::rules::deploy::{is_part_of_project, parse_id};
+use cairn_model::rules::{format, namespace};
 use cairn_model::time::ClusterTime;
 
 use crate::apply::{Apply, save};
@@ -95,7 +95,8 @@ fn proceed(apply: &mut Apply<'_>, key: DeployKey<'_>, deploy: &mut Deploy) -> Re
     if deploy.state() == DeployState::Checking {
         let older = OPEN_DEPLOYS.between(DeployKey { number: 0, ..key }, DeployKey { number: key.number - 1, ..key });
         for (number, mut other) in older.map(&apply.rows, |row| Ok((row.key()?.number, row.value()?)))? {
-            if other.folder == deploy.folder {
+            let is_part = apply.has(format::PLANNED_DEPLOYS) && is_part_of_project(&other.folder, &deploy.folder);
+            if other.folder == deploy.folder || is_part {
                 sometimes!("a deploy superseded an older one");
                 other.superseded_by.clone_from(&deploy.id);
                 finish(apply, DeployKey { number, ..key }, &mut other, DeployState::Superseded, String::new())?;
