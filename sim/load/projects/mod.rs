@@ -282,7 +282,9 @@ impl Drill {
             Incident::Restore => {
                 self.back_up().await?;
                 let replaced = self.volume.take().unwrap_or_default();
-                self.repeat_task(&Command::Restore).await?;
+                // If the database has had several volumes, a restore asks which backup is meant.
+                let newest = self.ledger.repositories().backups_of(DB).pop().ok_or("there is no backup")?;
+                self.repeat_task(&Command::Restore { backup: newest.snapshot.short_id() }).await?;
                 self.until("the database does not start on the backup", || self.db_volume() != Some(replaced.clone()))
                     .await?;
                 self.deploy(next).await?;

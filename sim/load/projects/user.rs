@@ -25,7 +25,7 @@ pub(super) enum Command {
     Stop,
     Down { deletes_volumes: bool },
     Backup,
-    Restore,
+    Restore { backup: String },
     Drain(NodeId),
 }
 
@@ -66,8 +66,9 @@ impl User {
             Command::Stop => control::stop(&project.await?, None, &[]).await.map(drop),
             Command::Down { deletes_volumes } => project.await?.down(*deletes_volumes, false).await?.result.map(drop),
             Command::Backup => backups::store(client, progress, DB, false).await.map(drop),
-            Command::Restore => {
-                let request = RunBackup { owner: DB.into(), verb: BackupVerb::Restore.into(), ..RunBackup::default() };
+            Command::Restore { backup } => {
+                let verb = BackupVerb::Restore.into();
+                let request = RunBackup { owner: DB.into(), verb, id: backup.clone(), ..RunBackup::default() };
                 backups::restore(client, progress, request).await.map(drop)
             }
             Command::Drain(worker) => {
