@@ -27,11 +27,17 @@ fn after_drop(format: u32) -> Cluster {
 }
 
 #[test]
-fn a_deployer_puts_back_only_a_route_that_its_job_has_had() {
+fn a_deployer_puts_back_only_a_route_that_its_namespace_was_the_last_to_have() {
     let mut cluster = after_drop(NEWEST);
-    assert_refused(cluster.send(&team(), site("a:other", &["shop.test"])), "shop.test");
     assert_refused(cluster.send(&team(), site("a:web", &["bank.test"])), "bank.test");
     cluster.send(&team(), site("a:web", &["shop.test"])).unwrap();
+    cluster.send(&team(), json!({"stop_job": {"name": "a:web", "remove": true}})).unwrap();
+    cluster.send(&team(), site("a:web", &["shop.test"])).unwrap();
+
+    let mut cluster = after_drop(NEWEST);
+    cluster.root(site("rival", &["shop.test"])).unwrap();
+    cluster.root(site("rival", &[])).unwrap();
+    assert_refused(cluster.send(&team(), site("a:web", &["shop.test"])), "shop.test");
     assert_refused(after_drop(ROUTES).send(&team(), site("a:web", &["shop.test"])), "shop.test");
 }
 

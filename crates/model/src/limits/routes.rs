@@ -8,6 +8,8 @@ pub const JOB_ROUTES_MAX: usize = 50;
 pub const ROUTE_PATH_BYTES_MAX: usize = 200;
 /// The addresses of one route's instances, encoded. The largest service fits if no address is longer than IPv6's.
 pub const ROUTE_BACKENDS_BYTES_MAX: usize = 36 * 1024;
+/// The dropped hosts that their namespaces may route again without a grant.
+pub const FORMER_HOSTS_MAX: usize = 1_000;
 /// Grants of domains.
 pub const DOMAIN_GRANTS_MAX: usize = 1_000;
 /// Ports that are open on every worker.

@@ -1,21 +1,22 @@
 //! Keeps the claims on hosts and ports in step with their jobs, grants domains, and stores the orders of certificates.
 
 use cairn_model::error::{AuthReject, Fault, Reject};
-use cairn_model::limits::DOMAIN_GRANTS_MAX;
+use cairn_model::limits::{DOMAIN_GRANTS_MAX, FORMER_HOSTS_MAX};
 use cairn_model::proto::v1::change_routes::Change;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{
     AcmeAccount, CertificateOrder, ChangeRoutes, ChangeRoutesReply, Job, NamespacePermission, PutOrder, PutOrderReply,
     change_secret,
 };
-use cairn_model::rules::route::{claims, port_claims};
+use cairn_model::rules::route::{claims, is_local, is_within, port_claims};
 use cairn_model::rules::{format, namespace};
 
 use super::{Apply, secret};
 use crate::rows;
 use crate::rows::route::{self, permit};
 use crate::schema::{
-    ACME_ACCOUNT, CERTIFICATE_ORDERS, DOMAIN_GRANTS, GrantKey, JobKey, PORT_CLAIMS, ROUTE_CLAIMS, RouteKey,
+    ACME_ACCOUNT, CERTIFICATE_ORDERS, DOMAIN_GRANTS, FORMER_CLAIMS, GrantKey, JobKey, PORT_CLAIMS, ROUTE_CLAIMS,
+    RouteKey,
 };
 use crate::wording::{Refusal, RefusalDetail};
 
@@ -78,9 +79,26 @@ pub(crate) fn on_version(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> 
 }
 
 pub(crate) fn on_removed(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> {
+    if apply.has(format::PLANNED_DEPLOYS) {
+        remember_claims(apply, job)?;
+    }
     if apply.has(format::ROUTES) {
         apply.head.route_changes += ROUTE_CLAIMS.under(job).clear(&mut apply.rows)?;
         apply.head.route_changes += PORT_CLAIMS.under(job).clear(&mut apply.rows)?;
+    }
+    Ok(())
+}
+
+/// Lets a job's namespace put its routes back. Only root brings in the hosts that need this, so no team can fill the table.
+fn remember_claims(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> {
+    for claim in ROUTE_CLAIMS.under(job).values(&apply.rows)? {
+        let is_granted = route::grants(&apply.rows)?.iter().any(|grant| is_within(&claim.host, &grant.domain));
+        // A row that stayed would let an earlier namespace take the host.
+        FORMER_CLAIMS.remove(&mut apply.rows, &claim.host)?;
+        let has_room = FORMER_CLAIMS.all().count(&apply.rows, FORMER_HOSTS_MAX)? < FORMER_HOSTS_MAX;
+        if !is_granted && !is_local(&claim.host) && has_room {
+            FORMER_CLAIMS.put(&mut apply.rows, &claim.host, &claim)?;
+        }
     }
     Ok(())
 }
@@ -99,6 +117,11 @@ fn note_change(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> {
 
 /// A new namespace of this name must not inherit the domains.
 pub(crate) fn on_namespace_deleted(apply: &mut Apply<'_>, namespace: &str) -> Result<(), Fault> {
+    for claim in FORMER_CLAIMS.all().values(&apply.rows)? {
+        if namespace::of(&claim.job) == namespace {
+            FORMER_CLAIMS.remove(&mut apply.rows, &claim.host)?;
+        }
+    }
     DOMAIN_GRANTS.under(namespace).clear(&mut apply.rows).map(drop)
 }
 

@@ -101,6 +101,8 @@ pub fn decodes(table: Table, key: &[u8], value: &[u8]) -> bool {
         Table::Receipts => any_of!(RECEIPTS, RECEIPT_AGES),
         Table::AuditIndexes => any_of!(AUDIT_COUNTS, AUDIT_OF_CALLERS),
         Table::Projects => any_of!(PROJECTS),
-        Table::Routes => any_of!(ROUTE_CLAIMS, PORT_CLAIMS, DOMAIN_GRANTS, ACME_ACCOUNT, CERTIFICATE_ORDERS),
+        Table::Routes => {
+            any_of!(ROUTE_CLAIMS, FORMER_CLAIMS, PORT_CLAIMS, DOMAIN_GRANTS, ACME_ACCOUNT, CERTIFICATE_ORDERS)
+        }
     }
 }

@@ -8,6 +8,8 @@ use crate::storage::{Proto, TableOf, key};
 
 /// The hosts and paths of each job.
 pub(crate) const ROUTE_CLAIMS: TableOf<RouteKey, Proto<RouteClaim>> = TableOf::tagged(Table::Routes, b'r');
+/// By host, the last claim that has ended on one that no grant covered. From format 10 on.
+pub(crate) const FORMER_CLAIMS: TableOf<&str, Proto<RouteClaim>> = TableOf::tagged(Table::Routes, b'f');
 /// The ports that each job has on every worker, by twice their number, plus one for UDP.
 pub(crate) const PORT_CLAIMS: TableOf<JobKey, Proto<PortClaim>> = TableOf::tagged(Table::Routes, b'p');
 /// The domains of each namespace.

@@ -3,7 +3,7 @@
 //! | the host is | it may be routed |
 //! |---|---|
 //! | within a granted domain | in the namespaces that have the longest such grant |
-//! | otherwise | by root; in a namespace that alone routes it already; and by a job that has had it in a version that is kept, unless another namespace routes it |
+//! | otherwise | by root; in a namespace that alone routes it already; and in the namespace that was the last to route it |
 //! | below `localhost` | also in any namespace, unless another routes it |
 //!
 //! A job keeps the routes that it has. A proxy chooses a certificate by its names, whichever route has brought it, so
@@ -14,12 +14,12 @@ use std::collections::BTreeSet;
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{FORWARDED_PORTS_MAX, ROUTES_MAX};
 use cairn_model::proto::v1::{CertificateFacts, ChangeSecret, DomainGrant, Head, JobSpec, RouteClaim};
+use cairn_model::rules::namespace;
 use cairn_model::rules::route::{self, PROXY_JOB, covers, is_local, is_within, options_of, rule};
-use cairn_model::rules::{format, namespace};
 use cairn_model::table::Read;
 
 use crate::rows::{calendar, job, secret};
-use crate::schema::{JOB_VERSIONS, PORT_CLAIMS};
+use crate::schema::{FORMER_CLAIMS, PORT_CLAIMS};
 use crate::wording::RefusalDetail;
 
 /// A CA's clock may be ahead of the cluster's.
@@ -34,7 +34,7 @@ struct Hosts<'a> {
     namespace: &'a str,
     is_root: bool,
     today_ms: u64,
-    /// The hosts that the job's kept versions route.
+    /// The hosts that this namespace was the last to route.
     former: BTreeSet<String>,
 }
 
@@ -42,7 +42,8 @@ impl<'a> Hosts<'a> {
     fn read(head: &Head, rows: &impl Read, namespace: &'a str, is_root: bool) -> Result<Self, Fault> {
         let today_ms = calendar::now(head).unwrap_or_default().0;
         let (claims, grants) = (super::claims(rows)?, super::grants(rows)?);
-        Ok(Self { today_ms, claims, grants, namespace, is_root, former: BTreeSet::new() })
+        let own = FORMER_CLAIMS.all().values(rows)?.into_iter().filter(|claim| namespace::of(&claim.job) == namespace);
+        Ok(Self { today_ms, claims, grants, namespace, is_root, former: own.map(|claim| claim.host).collect() })
     }
 
     fn check(&self, host: &str) -> Verdict {
@@ -122,13 +123,7 @@ pub(crate) fn check_job(head: &Head, rows: &impl Read, spec: &JobSpec, is_root: 
     }
     let wanted = route::claims(spec);
     if !wanted.is_empty() {
-        let mut hosts = Hosts::read(head, rows, namespace::of(&spec.name), is_root)?;
-        let is_new = |claim: &RouteClaim| hosts.claims.iter().all(|other| other.name() != claim.name());
-        if head.format >= format::PLANNED_DEPLOYS && !is_root && wanted.iter().any(is_new) {
-            let versions = JOB_VERSIONS.under(&spec.name).values(rows)?;
-            let claims = versions.iter().flat_map(|version| &version.spec).flat_map(route::claims);
-            hosts.former = claims.map(|claim| claim.host).collect();
-        }
+        let hosts = Hosts::read(head, rows, namespace::of(&spec.name), is_root)?;
         for claim in &wanted {
             let facts = secret::find(rows, &claim.certificate)?.and_then(|row| row.certificate);
             if let Err(refusal) = hosts.check_claim(claim, facts.as_ref()) {
