@@ -11,7 +11,7 @@ use cairn_model::proto::v1::{self, CheckpointJob, ProjectCheckpoint};
 use cairn_model::wire::Wire as _;
 use cairn_sdk::client::ClientError;
 
-use super::ports::{fixed_ports, workers_with};
+use super::ports::{fixed_ports, homes_of};
 use super::{Cluster, ONE_OFF_INFIX};
 use crate::Failure;
 
@@ -21,7 +21,7 @@ impl Cluster<'_> {
         let mut jobs = Vec::new();
         for (name, spec) in self.own().filter(|(name, _)| !name.contains(ONE_OFF_INFIX)) {
             let reply = self.client.get_job(name).await?;
-            let Some(job) = reply.job.filter(|job| !job.removed) else { continue };
+            let Some(job) = reply.job.as_ref().filter(|job| !job.removed) else { continue };
             let good = reply.versions.iter().find(|it| it.version == job.good_version);
             if let Some(version) = good.or(reply.versions.last()) {
                 let ports = fixed_ports(spec);
@@ -29,7 +29,7 @@ impl Cluster<'_> {
                     name: name.clone(),
                     version: version.version,
                     put_ms: version.put_ms,
-                    port_homes: Vec::from_iter(workers_with(&ports, &reply.instances)),
+                    port_homes: Vec::from_iter(homes_of(&ports, &reply)),
                     ports: Vec::from_iter(ports),
                 });
             }

@@ -7,7 +7,7 @@ use cairn_compose::service::Dependency;
 use cairn_jobs::note;
 use cairn_jobs::status::{Health, health};
 use cairn_model::limits::{KILL_GRACE_MAX, RETIRE_PAUSE};
-use cairn_model::proto::v1::{JobSpec, ProjectCheckpoint, Task};
+use cairn_model::proto::v1::{GetJobReply, JobSpec, ProjectCheckpoint, Task};
 use cairn_model::rules::route::options_of;
 use cairn_model::rules::task::{current, is_ended};
 
@@ -30,9 +30,15 @@ pub(super) fn fixed_ports(spec: &JobSpec) -> BTreeSet<u32> {
     ports.map(|port| port.number).filter(|number| *number > 0).collect()
 }
 
-/// The workers on which some instances have one of these ports open.
-pub(super) fn workers_with(ports: &BTreeSet<u32>, instances: &[Task]) -> BTreeSet<u64> {
-    instances.iter().filter(|task| is_open_in(ports, task)).filter_map(current).map(|attempt| attempt.worker).collect()
+/// The workers on which clients expect these ports of a job. They may be open elsewhere for a while.
+pub(super) fn homes_of(ports: &BTreeSet<u32>, job: &GetJobReply) -> BTreeSet<u64> {
+    let homes = job.job.iter().flat_map(|job| &job.status).flat_map(|status| &status.homes);
+    let homes = BTreeSet::from_iter(homes.map(|home| home.worker));
+    if !homes.is_empty() && !ports.is_empty() {
+        return homes;
+    }
+    // The cluster keeps none for a job whose volume ties it to a worker.
+    job.instances.iter().filter(|task| is_open_in(ports, task)).filter_map(current).map(|it| it.worker).collect()
 }
 
 fn is_open_in(ports: &BTreeSet<u32>, task: &Task) -> bool {
@@ -56,14 +62,17 @@ impl Handover {
             if !given.is_empty() {
                 handover.givers.push(giver.clone());
                 handover.ports.extend(given);
-                let instances = cluster.client.get_job(giver).await?.instances;
-                handover.homes.extend(workers_with(&handover.ports, &instances));
+                handover.homes.extend(homes_of(&handover.ports, &cluster.client.get_job(giver).await?));
             }
         }
         if handover.homes.is_empty() {
             let holders = earlier.iter().flat_map(|checkpoint| &checkpoint.jobs);
             for holder in holders.filter(|holder| holder.ports.iter().any(|port| gained.contains(port))) {
                 handover.homes.extend(&holder.port_homes);
+                if holder.name != job && !handover.givers.contains(&holder.name) {
+                    handover.givers.push(holder.name.clone());
+                    handover.ports.extend(holder.ports.iter().filter(|port| gained.contains(port)));
+                }
             }
         }
         Ok(handover)
