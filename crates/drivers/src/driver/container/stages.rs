@@ -40,6 +40,8 @@ const ID: &str = "cairn";
 const STARTED: &str = "pid";
 /// How often a command in a running container is polled.
 const EXIT_POLL_MS: u8 = 50;
+/// How often the processes of a command that has ended are searched for, if each search finds new ones.
+const SWEEPS_MAX: usize = 100;
 
 /// A step between a shim and runc, which runs as a process of its own.
 #[derive(Subcommand)]
@@ -231,15 +233,26 @@ fn sweep(pid_file: &Path) -> io::Result<ExitStatus> {
     let has_exited = || leader().is_ok_and(|pid| kill(pid, None) == Err(nix::Error::ESRCH));
     let input = io::stdin();
     while !has_exited() && poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], EXIT_POLL_MS)? == 0 {}
-    let session = leader()?;
+    // runc writes the file after it has started the command, and may have been killed in between.
+    let session = leader().ok();
     let mark = mark(pid_file);
     let is_marked = |pid: Pid| {
         fs::read(format!("/proc/{pid}/environ"))
             .is_ok_and(|all| all.split(|byte| *byte == 0).any(|it| it == mark.as_bytes()))
     };
-    let pids = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    for pid in pids.map(Pid::from_raw).filter(|pid| getsid(Some(*pid)) == Ok(session) || is_marked(*pid)) {
-        let _ = kill(pid, Signal::SIGKILL);
+    let is_in_session = |pid: Pid| session.is_some_and(|session| getsid(Some(pid)) == Ok(session));
+    // A process may fork between the listing and its kill. One that was killed stays listed until it is reaped.
+    let mut killed = std::collections::BTreeSet::new();
+    for _ in 0..SWEEPS_MAX {
+        let before = killed.len();
+        let pids = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        for pid in pids.map(Pid::from_raw).filter(|pid| is_in_session(*pid) || is_marked(*pid)) {
+            let _ = kill(pid, Signal::SIGKILL);
+            killed.insert(pid);
+        }
+        if killed.len() == before {
+            break;
+        }
     }
     fs::remove_file(pid_file).map(|()| ExitStatus::default())
 }
