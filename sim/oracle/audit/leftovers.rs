@@ -85,14 +85,14 @@ fn leases(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Whether a step of the job is a workflow's run that goes on, or that a user has paused. Its host must
-/// compensate before the job can go.
+/// Whether a step of the job is a workflow's run that goes on, that a user has paused, or that its host has reported as
+/// stuck. Its host must compensate before the job can go.
 fn awaits_workflow(scene: &Scene<'_>, name: &str) -> Result<bool, Fault> {
     for step in job::get(scene.rows, name)?.runs.iter().flat_map(|run| &run.steps) {
         let Some((workflow, id)) = step.workflow_run.split_once('/') else { continue };
         let Some(run) = workflow::find(scene.rows, workflow, id)? else { continue };
-        let was_paused = scene.truth.oracles.get::<Orders>().paused.contains(&(run.workflow.clone(), run.id.clone()));
-        if run.state() == RunState::Running || run.state() == RunState::Stuck && was_paused {
+        let was_halted = scene.truth.oracles.get::<Orders>().halted.contains(&(run.workflow.clone(), run.id.clone()));
+        if run.state() == RunState::Running || run.state() == RunState::Stuck && was_halted {
             return Ok(true);
         }
     }

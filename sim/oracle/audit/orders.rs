@@ -28,8 +28,8 @@ pub(crate) struct Orders {
     for_volume: Option<Duration>,
     /// The workers that have been drained.
     pub(super) drained: BTreeSet<u64>,
-    /// The workflows and ids of the runs that have been paused.
-    pub(super) paused: BTreeSet<(String, String)>,
+    /// The workflows and ids of the runs that a user has paused, or that their hosts have reported as stuck.
+    pub(super) halted: BTreeSet<(String, String)>,
     /// A client has changed a key in which an address is published.
     pub(super) has_written_address: bool,
     /// The tasks that users have stopped.
@@ -66,7 +66,13 @@ impl Orders {
                 self.drained.insert(set.worker);
             }
             Kind::ChangeRun(run) if matches!(run.change, Some(Change::Pause(_))) => {
-                self.paused.insert((run.workflow.clone(), run.id.clone()));
+                self.halted.insert((run.workflow.clone(), run.id.clone()));
+            }
+            Kind::RecordRuns(batch) => {
+                use cairn_model::proto::v1::run_record::Kind::Stuck;
+                let stuck = batch.records.iter().filter(|record| matches!(record.kind, Some(Stuck(_))));
+                self.halted
+                    .extend(stuck.flat_map(|record| &record.run).map(|run| (run.workflow.clone(), run.id.clone())));
             }
             _ => {}
         }
