@@ -210,6 +210,23 @@ fn ended_runs_make_space_and_small_runs_pass_a_full_quota() {
 }
 
 #[test]
+fn a_signal_that_no_run_takes_evicts_nothing() {
+    for (format, is_kept) in [(9, false), (NEWEST, true)] {
+        for id in ["ended", "missing"] {
+            let mut it = Cluster::new(format, json!({"store_quota": {"stored_bytes": 100_000}}));
+            it.host(&team(), 1, "w").unwrap();
+            for id in ["oldest", "ended"] {
+                it.start("w", id, 3).unwrap();
+                it.record(id, "end", json!({"value": value(45_000)}));
+            }
+            it.0.wait(cairn_model::limits::RUN_KEPT_MIN * 2);
+            it.root(json!({"change_run": {"workflow": "w", "id": id, "signal": {"name": "go"}}})).unwrap_err();
+            assert_eq!(workflow::find(&it.0.view().1, "w", "oldest").unwrap().is_some(), is_kept, "{format} {id}");
+        }
+    }
+}
+
+#[test]
 fn a_full_quota_is_a_problem_and_takes_a_few_small_signals() {
     let mut it = Cluster::bounded(json!({"stored_bytes": 10_000}));
     let problems = |it: &Cluster| {

@@ -104,7 +104,7 @@ pub const REPOSITORIES: u32 = 10;
 pub const LINKED_FAILURES: u32 = 10;
 /// The first format in which only a VM gets its job's disk, and not a service that has taken the VM's name.
 pub const OWN_DISKS: u32 = 10;
-/// The first format in which a run that is refused stops no waiting run of an older version.
+/// The first format in which a refused run or signal stops no waiting run of an older version, and evicts no ended run.
 pub const CLEAN_REFUSALS: u32 = 10;
 /// The first format in which an update's deadline starts again when a preparation is discarded.
 pub const DISCARDED_PREPARATIONS: u32 = 10;

@@ -5,7 +5,8 @@ use cairn_model::error::{AuthReject, Fault, Reject};
 use cairn_model::limits::RUNS_LIVE_MAX;
 use cairn_model::proto::v1::change_run::Change;
 use cairn_model::proto::v1::{
-    ChangeRun, ChangeRunReply, NamespacePermission, Run, RunEntry, RunJob, RunState, StepWorkflow, run_entry,
+    ChangeRun, ChangeRunReply, Invocation, NamespacePermission, Run, RunEntry, RunJob, RunState, StepWorkflow,
+    run_entry,
 };
 use cairn_model::rules::format;
 
@@ -73,16 +74,19 @@ pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Answer {
         let what = if is_awaited { frozen::run::EXISTS } else { frozen::run::EXISTS_WITH_OTHER_INPUT };
         return Ok(Err(Reject::Conflict(frozen::run::conflict(workflow, id, what))));
     }
+    if retention::checks_first(apply)
+        && let Err(reject) = check_live(apply).and(handler_of(apply, &new)?)
+    {
+        return Ok(Err(reject));
+    }
     if let Err(reject) =
         retention::make_room(apply, workflow, Growth::Run(input.len() as u64))?.and_then(|()| check_live(apply))
     {
         return Ok(Err(reject));
     }
-    let (version, invocation) = match (object::as_main(apply, &new)?, host::newest(apply, workflow)?) {
-        (Err(reject), _) => return Ok(Err(reject)),
-        (Ok(Some(invocation)), _) => (0, Some(invocation)),
-        (Ok(None), Some(version)) => (version, None),
-        (Ok(None), None) => return Ok(Err(settings::never_served(workflow))),
+    let (version, invocation) = match handler_of(apply, &new)? {
+        Ok(handler) => handler,
+        Err(reject) => return Ok(Err(reject)),
     };
     let input = RunEntry { value: Bytes::copy_from_slice(input), ..RunEntry::default() };
     let mut run = create(apply, Run { version, invocation, ..new }, input)?;
@@ -92,6 +96,16 @@ pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Answer {
     }
     put(apply, &mut run)?;
     Ok(Ok(ChangeRunReply { number: run.number, started: true, is_repeat: false }))
+}
+
+/// What would handle a new run: a version of a Rust host's workflow, or else the main handler of a deployment.
+pub(super) fn handler_of(apply: &Apply<'_>, new: &Run) -> Result<Result<(u32, Option<Invocation>), Reject>, Fault> {
+    Ok(match (object::as_main(apply, new)?, host::newest(apply, &new.workflow)?) {
+        (Err(reject), _) => Err(reject),
+        (Ok(Some(invocation)), _) => Ok((0, Some(invocation))),
+        (Ok(None), Some(version)) => Ok((version, None)),
+        (Ok(None), None) => Err(settings::never_served(&new.workflow)),
+    })
 }
 
 /// Numbers a new run, and begins its journal. It is not admitted yet.

@@ -5,6 +5,7 @@
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::{CALL_KEPT, RUN_KEPT_MIN, RUNS_BYTES_MAX, TURN_ENTRIES_MAX, TURN_RUNS_MAX};
 use cairn_model::proto::v1::{ChangeRunReply, Run};
+use cairn_model::rules::format;
 use cairn_model::rules::workflow::is_ended;
 
 use super::run::{clear, is_durable, missing, put, take, take_listed};
@@ -54,6 +55,11 @@ pub(super) fn revive(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> 
     apply.found.subtract(&mut apply.head.runs_ended, 1, &*run);
     apply.head.runs_live += 1;
     account::add(apply, &run.workflow, Delta::run(run))
+}
+
+/// Whether a request is checked before [`make_room`] deletes ended runs for it. Earlier formats check it afterwards.
+pub(super) fn checks_first(apply: &Apply<'_>) -> bool {
+    apply.has(format::CLEAN_REFUSALS)
 }
 
 /// Refuses new runs and signals while the journals of live runs take `RUNS_BYTES_MAX`, or the namespace is full.

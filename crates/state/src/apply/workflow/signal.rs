@@ -7,7 +7,7 @@ use cairn_model::proto::v1::{ChangeRunReply, Run, RunEntry, SignalRun, run_entry
 use cairn_model::rules::workflow::{Bounds, is_ended};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::change::{Answer, start};
+use super::change::{Answer, check_live, handler_of, start};
 use super::retention;
 use super::run::{append, is_durable, missing, put, take};
 use crate::apply::Apply;
@@ -31,6 +31,11 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
         let repeat = ChangeRunReply { number: run.number, started: false, is_repeat: true };
         return Ok(if earlier == hashes.signal { Ok(repeat) } else { Err(Reject::Conflict(reused)) });
     }
+    if retention::checks_first(apply)
+        && let Err(reject) = check_receiver(apply, &new, signal)?
+    {
+        return Ok(Err(reject));
+    }
     if let Err(reject) = retention::make_room(apply, &workflow, Growth::Signal(signal.value.len() as u64))? {
         return Ok(Err(reject));
     }
@@ -44,10 +49,7 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
         }
     }
     let Some(run) = find(&apply.rows, &workflow, &id)? else { return Ok(Err(missing(&workflow, &id))) };
-    if is_ended(&run) {
-        return Ok(Err(Reject::Conflict(frozen::run::ended(&workflow, &id))));
-    }
-    if let Err(reject) = check_room(apply, &run, signal.value.len()) {
+    if let Err(reject) = check_open(apply, &run, signal) {
         return Ok(Err(reject));
     }
     let Some(mut run) = take(apply, &key)? else { return Ok(Err(missing(&workflow, &id))) };
@@ -60,6 +62,22 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
     }
     put(apply, &mut run)?;
     Ok(Ok(ChangeRunReply { number: run.number, started, is_repeat: false }))
+}
+
+/// Checks that the run which `new` names takes the signal, or can be started for it.
+fn check_receiver(apply: &Apply<'_>, new: &Run, signal: &SignalRun) -> Result<Result<(), Reject>, Fault> {
+    Ok(match find(&apply.rows, &new.workflow, &new.id)? {
+        Some(run) => check_open(apply, &run, signal),
+        None if signal.start.is_some() => check_live(apply).and(handler_of(apply, new)?).map(drop),
+        None => Err(missing(&new.workflow, &new.id)),
+    })
+}
+
+fn check_open(apply: &Apply<'_>, run: &Run, signal: &SignalRun) -> Result<(), Reject> {
+    if is_ended(run) {
+        return Err(Reject::Conflict(frozen::run::ended(&run.workflow, &run.id)));
+    }
+    check_room(apply, run, signal.value.len())
 }
 
 /// The last tenth of a journal is reserved for a workflow's own records. A call gets its signal even so, and fails at its

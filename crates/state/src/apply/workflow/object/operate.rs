@@ -314,6 +314,11 @@ fn send_signal(apply: &mut Apply<'_>, signal: &SignalInvocation, actor: &Actor) 
     }
     let entry = entry_of(apply, run_entry::Kind::Signal, 0, &signal.outcome.clone().unwrap_or_default());
     let bytes = entry.value.len() + if has_large_runs(apply) { entry.error.len() } else { 0 };
+    if retention::checks_first(apply)
+        && let Err(reject) = signal::check_room(apply, &run, bytes)
+    {
+        return Ok(Err(reject));
+    }
     if let Err(reject) = retention::make_room(apply, &run.workflow, Growth::Signal(bytes as u64))?
         .and_then(|()| signal::check_room(apply, &run, bytes))
     {
