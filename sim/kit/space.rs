@@ -1,7 +1,7 @@
 //! The leader's checks of the quota and of free space.
 
 use cairn_model::ids::NodeId;
-use cairn_model::proto::etcdserverpb::PutRequest;
+use cairn_model::proto::etcdserverpb::{CompactionRequest, PutRequest};
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{Command, CommandBatch};
 use cairn_state::executor::{Abort, CommandExecutor, Rows};
@@ -130,6 +130,38 @@ fn a_follower_whose_disk_is_full_stays_up_and_catches_up() {
                 disk.set_free(1 << 30);
                 sim.wait(10).await;
                 assert!(disk.free() < (1 << 30) - 4_000_000, "the member has not got the entries");
+            })
+        },
+    );
+}
+
+#[test]
+fn deletions_reach_a_follower_that_has_no_room_for_the_entries_before_them() {
+    const FLOOR: u64 = 64 << 20;
+    simulate_with(
+        0..2,
+        |node| node.free_space_floor(FLOOR),
+        |sim| {
+            sim.clone().run(|client| async move {
+                let disk = &sim.0.members[0].disk;
+                // The member releases the space that it has reserved, and the lead.
+                for free in [FLOOR / 4, FLOOR / 2 + (8 << 20)] {
+                    disk.set_free(free);
+                    sim.wait(4).await;
+                }
+                for key in 0..60_u8 {
+                    client.put(&[b'k', key], &vec![key; 200_000], None).await.unwrap();
+                    sim.wait(1).await;
+                }
+                assert!(disk.free() <= FLOOR / 2, "{} bytes are left", disk.free());
+
+                client.delete_prefix(b"k").await.unwrap();
+                let revision = client.put(b"last", b"", None).await.unwrap().0.cast_signed();
+                client.compact(CompactionRequest { revision, physical: true }).await.unwrap();
+                // The leader may first offer a snapshot from before the deletion, until it has forgotten that.
+                sim.wait(180).await;
+                assert!(disk.free() > FLOOR / 2, "{} bytes are left", disk.free());
+                client.remove_member(NodeId(2)).await.unwrap();
             })
         },
     );

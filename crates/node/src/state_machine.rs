@@ -45,8 +45,7 @@ impl Snapshots for StateSnapshots {
     }
 
     fn room_to_build(&self, bytes: u64) -> Result<Result<(), String>, Fault> {
-        // An import may use half of the reserve, because it replaces the current state.
-        snapshot::room_for(&*self.disk, bytes, self.free_space_floor / 2)
+        snapshot::room_for_import(&*self.disk, bytes, self.free_space_floor)
     }
 
     fn begin(&mut self, index: Index) -> Result<(), Fault> {

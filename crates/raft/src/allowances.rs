@@ -4,17 +4,21 @@
 //! write, with its worker, and have no room to start again. The leader therefore sends it only as many bytes as its
 //! reported space can take, and none near the end of it. The follower still answers heartbeats and votes, and catches up
 //! when it has room. For Raft, the appends are lost.
+//!
+//! Deletions cannot reach such a follower as entries, because they follow the entries that it has no room for. So the
+//! leader offers it a snapshot from time to time, if its own state may fit there. That replaces the follower's larger state.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use cairn_model::consensus::{Role, Status};
 use cairn_model::ids::{Index, NodeId};
-use cairn_model::limits::{FREE_SPACE_FLOOR, SPACE_PERIOD};
+use cairn_model::limits::{FREE_SPACE_FLOOR, FULL_FOLLOWER_SNAPSHOT_PAUSE, SPACE_PERIOD};
 use cairn_model::proto::v1::DiskSpace;
 use cairn_model::time::Monotonic;
 use raft::eraftpb::{Message, MessageType};
 
+use crate::core::Paused;
 use crate::transport;
 
 /// The free bytes that allow one byte in a period. An entry may take four times its size, and a report may be two periods old.
@@ -34,7 +38,14 @@ pub(crate) struct Allowances {
     needed: Vec<NodeId>,
     left: BTreeMap<NodeId, u64>,
     /// The followers that have no room, and get nothing.
-    paused: Vec<NodeId>,
+    paused: BTreeMap<NodeId, Pause>,
+}
+
+/// Since when a paused follower has been at an index.
+#[derive(Clone, Copy)]
+struct Pause {
+    matched: Index,
+    since: Monotonic,
 }
 
 /// When a period has begun, and where the log was then.
@@ -65,22 +76,35 @@ impl Allowances {
             self.left.clear();
         }
         let was_paused = std::mem::take(&mut self.paused);
-        for id in status.matched.keys().filter(|id| !self.needed.contains(id)) {
+        for (id, matched) in status.matched.iter().filter(|(id, _)| !self.needed.contains(id)) {
             let allowance = room_of(*id) / MARGIN;
             self.left.entry(*id).and_modify(|left| *left = allowance.min(*left)).or_insert(allowance);
             if allowance > 0 {
                 continue;
             }
-            self.paused.push(*id);
-            if !was_paused.contains(id) {
+            let unchanged = was_paused.get(id).filter(|pause| pause.matched == *matched);
+            self.paused.insert(*id, unchanged.copied().unwrap_or(Pause { matched: *matched, since: now }));
+            if !was_paused.contains_key(id) {
                 sometimes!("a follower with a full disk got no entries");
                 tracing::warn!(member = %id, "a follower's disk is nearly full: it gets no entries until it has room");
             }
         }
     }
 
-    pub(crate) fn paused(&self) -> &[NodeId] {
-        &self.paused
+    /// The followers that get no entries, and whether each is offered a snapshot. A state with `keys_bytes` takes about
+    /// twice that on a disk. The follower checks the exact size, so this only spares the leader a snapshot that cannot fit.
+    pub(crate) fn paused(
+        &self,
+        keys_bytes: u64,
+        space_of: impl Fn(NodeId) -> Option<DiskSpace>,
+        now: Monotonic,
+    ) -> BTreeMap<NodeId, Paused> {
+        let treatment = |id: NodeId, pause: &Pause| {
+            let may_fit = space_of(id).is_some_and(|space| space.free_bytes / 2 > keys_bytes);
+            let is_due = now.since(pause.since) >= FULL_FOLLOWER_SNAPSHOT_PAUSE;
+            if may_fit && is_due { Paused::OfferSnapshot } else { Paused::SendNothing }
+        };
+        self.paused.iter().map(|(id, pause)| (*id, treatment(*id, pause))).collect()
     }
 
     /// Counts a message, and returns whether it may be sent. The last one of a period may exceed the allowance.
@@ -163,6 +187,26 @@ mod tests {
     fn a_spare_follower_gets_what_its_disk_can_take() {
         assert_eq!(admitted(&leader(), [100 * FLOOR; 3]), [100; 3]);
         assert_eq!(admitted(&leader(), [100 * FLOOR, FLOOR, FLOOR / 2]), [100, 7, 0]);
+    }
+
+    #[test]
+    fn a_full_follower_is_offered_a_state_that_may_fit_once_it_has_waited() {
+        let space_of = |id: NodeId| {
+            let free_bytes = if id == NodeId(3) { FLOOR / 2 } else { 100 * FLOOR };
+            Some(DiskSpace { free_bytes, floor_bytes: FLOOR, ..DiskSpace::default() })
+        };
+        let mut allowances = Allowances::default();
+        let mut after = |pauses: u32, status: &Status, keys_bytes: u64| {
+            let now = Monotonic::default() + pauses * FULL_FOLLOWER_SNAPSHOT_PAUSE;
+            allowances.update(status, space_of, now);
+            allowances.paused(keys_bytes, space_of, now)[&NodeId(3)]
+        };
+        assert_eq!(after(0, &leader(), 0), Paused::SendNothing);
+        assert_eq!(after(1, &leader(), FLOOR), Paused::SendNothing);
+        assert_eq!(after(2, &leader(), FLOOR / 8), Paused::OfferSnapshot);
+        let mut installed = leader();
+        installed.matched.insert(NodeId(3), Index(10));
+        assert_eq!(after(3, &installed, FLOOR / 8), Paused::SendNothing);
     }
 
     #[test]

@@ -48,6 +48,7 @@ use raft::eraftpb::{
 use raft::{CAMPAIGN_TRANSFER, Config, RawNode, ReadOnlyOption, StateRole};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::bulk::Paused;
 pub use crate::effects::{Announced, Compaction, Effects, Refused};
 use crate::log::{Recovered, Write};
 use crate::tail::{Fetch, Retention, Tail};
@@ -172,7 +173,7 @@ pub struct Core {
     /// As leader: the tick at which each member's unacknowledged snapshot was last announced.
     announced: BTreeMap<u64, u64>,
     /// As leader: the followers that get no entries, because their disks are full.
-    paused: Vec<NodeId>,
+    paused: BTreeMap<NodeId, Paused>,
 }
 
 /// The scope of a leader lease: the term, and the index of the last membership change.
@@ -270,7 +271,7 @@ impl Core {
             ticks: 0,
             answered: BTreeMap::new(),
             announced: BTreeMap::new(),
-            paused: Vec::new(),
+            paused: BTreeMap::new(),
         };
         core.was_member = core.is_inside();
         core.left_leading = core.may_leave_leading();
@@ -621,7 +622,7 @@ impl Core {
     pub fn hand_over(&mut self, to: Option<NodeId>) -> Option<NodeId> {
         let status = self.status();
         let wanted = |id: &NodeId| status.voters.contains(id) && to.is_none_or(|to| to == *id);
-        let can_lead = |id: &NodeId| !self.is_peer_corrupt(*id) && !self.paused.contains(id);
+        let can_lead = |id: &NodeId| !self.is_peer_corrupt(*id) && !self.paused.contains_key(id);
         let voters = status.matched.iter().filter(|(id, _)| wanted(id) && can_lead(id));
         let (id, _) = voters.max_by_key(|(id, matched)| (status.active.contains(id), **matched))?;
         self.handed_over = Some(self.raw.raft.term);

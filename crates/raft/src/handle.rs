@@ -134,6 +134,8 @@ pub(crate) struct Shared {
     removed: AtomicBool,
     /// The last durable index at the latest tick.
     pub(crate) persisted: AtomicU64,
+    /// The bytes of the keys with their history. A snapshot is at least so large.
+    pub(crate) keys_bytes: AtomicU64,
     /// The peer from which a part of a large message has arrived since the latest tick, or 0.
     pub(crate) receiving_from: AtomicU64,
     /// A cluster time with its local monotonic time: of the latest applied stamp or, on the leader, of its last
@@ -200,6 +202,7 @@ impl Shared {
             leader_changed: Notify::new(),
             removal: Notify::new(),
             persisted: AtomicU64::default(),
+            keys_bytes: AtomicU64::default(),
             receiving_from: AtomicU64::default(),
             removed: AtomicBool::default(),
             time: Mutex::new((time, now)),
@@ -423,9 +426,10 @@ impl RaftHandle {
         self.shared.receiving_from.store(from.0, Ordering::Relaxed);
     }
 
-    /// Sets the free disk space that this member reports to its peers.
+    /// Sets the free disk space that this member reports to its peers, and the bytes of its keys with their history.
     #[doc(hidden)]
-    pub fn report_disk_space(&self, space: v1::DiskSpace) {
+    pub fn report_disk_space(&self, space: v1::DiskSpace, keys_bytes: u64) {
+        self.shared.keys_bytes.store(keys_bytes, Ordering::Relaxed);
         *self.shared.report.disk_space() = Some(space);
     }
 

@@ -703,8 +703,11 @@ impl Manager {
     }
 
     fn update_allowances(&mut self) {
-        self.allowances.update(&self.status, |id| self.shared.disk_space_of(id), self.io.clock.now());
-        self.core.set_paused(self.allowances.paused());
+        let now = self.io.clock.now();
+        let space_of = |id| self.shared.disk_space_of(id);
+        self.allowances.update(&self.status, space_of, now);
+        let keys_bytes = self.shared.keys_bytes.load(Ordering::Relaxed);
+        self.core.set_paused(self.allowances.paused(keys_bytes, space_of, now));
     }
 
     /// Starts or continues the healing of a corrupt state. Fails if no other member can replace that state.

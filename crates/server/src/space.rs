@@ -102,7 +102,7 @@ impl Server {
             floor_bytes: self.bounds.free_space_floor,
             is_short: self.is_short_of_space(),
         };
-        self.raft.report_disk_space(own);
+        self.raft.report_disk_space(own, self.reader.keys_bytes());
         let of_quorum = self.tightest_follower().map_or(u64::MAX, |(_, space)| headroom(space));
         self.unmeasured.headroom.store(headroom(own).min(of_quorum).try_into().unwrap_or(i64::MAX), Relaxed);
     }

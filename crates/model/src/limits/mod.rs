@@ -191,6 +191,8 @@ pub const FREE_SPACE_FLOOR: u64 = 256 * 1024 * 1024;
 pub const BALLAST_BYTES: u64 = 64 * 1024 * 1024;
 /// How often free space is checked.
 pub const SPACE_PERIOD: Duration = Duration::from_secs(1);
+/// How long a follower with a full disk makes no progress before it is offered a snapshot in place of entries.
+pub const FULL_FOLLOWER_SNAPSHOT_PAUSE: Duration = Duration::from_secs(30);
 /// Memory redb may use to cache the state, in bytes (its own default is 1 GiB).
 pub const STATE_CACHE_BYTES: usize = 16 * 1024 * 1024;
 

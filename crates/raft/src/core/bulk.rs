@@ -6,6 +6,8 @@
 //!
 //! For the same reason, an answer to a heartbeat must not make room in a follower's full window of appends.
 
+use std::collections::BTreeMap;
+
 use cairn_model::ids::NodeId;
 use raft::eraftpb::{Message, MessageType};
 use raft::{Progress, ProgressState, StateRole};
@@ -15,6 +17,15 @@ use crate::transport;
 
 /// The most bytes of entries in a probe. A new leader's first entry is smaller, so a failover takes no further round trip.
 const PROBE_BYTES_MAX: usize = 4 * 1024;
+
+/// What a leader does for a follower that gets no entries, because its disk is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Paused {
+    /// It reads no entries and takes no snapshot for the follower.
+    SendNothing,
+    /// It announces a snapshot, which the follower fetches if it has room for that.
+    OfferSnapshot,
+}
 
 impl Core {
     /// A part of a large message has arrived from a member. If that is the leader, it is alive, although its heartbeats may
@@ -41,7 +52,7 @@ impl Core {
     /// for lost and send a further one, so that the queue of a slow follower would grow without end. An empty append finds
     /// a loss as well.
     pub(super) fn step_heartbeat_answer(&mut self, answer: Message) {
-        if self.paused.contains(&NodeId(answer.from)) {
+        if self.paused.get(&NodeId(answer.from)) == Some(&Paused::SendNothing) {
             self.step_without_append(answer);
             return;
         }
@@ -75,9 +86,20 @@ impl Core {
         }
     }
 
-    /// As leader: takes the followers whose appends are dropped, so that no entries are read and no snapshot is taken for them.
-    pub(crate) fn set_paused(&mut self, followers: &[NodeId]) {
-        followers.clone_into(&mut self.paused);
+    /// As leader: takes the followers whose appends are dropped. raft-rs forgets a request for a snapshot after each
+    /// attempt, so the caller repeats this at every tick.
+    pub(crate) fn set_paused(&mut self, followers: BTreeMap<NodeId, Paused>) {
+        let before = std::mem::replace(&mut self.paused, followers);
+        let committed = self.raw.raft.raft_log.committed;
+        for id in before.keys().chain(self.paused.keys()) {
+            // A corrupt follower says itself which snapshot it needs.
+            if !self.is_peer_corrupt(*id)
+                && let Some(progress) = self.raw.raft.mut_prs().get_mut(id.0)
+            {
+                let is_offered = self.paused.get(id) == Some(&Paused::OfferSnapshot) && progress.matched < committed;
+                progress.pending_request_snapshot = if is_offered { progress.matched + 1 } else { 0 };
+            }
+        }
     }
 
     /// As leader: starts to replicate if a follower has accepted an empty probe. raft-rs does that only if the answer

@@ -96,10 +96,8 @@ pub fn room(disk: &dyn Disk, reader: &StateReader, floor: u64) -> Result<Result<
             Ok(ControlFlow::Continue(()))
         })?;
     }
-    // Pages may be half full, and an empty database takes space, too.
-    let estimate = rows * 2 + (4 << 20);
     let file = database::file_bytes(disk).context(|| "the size of the state".into())?;
-    snapshot::room_for(disk, estimate.min(file), floor / 16)
+    snapshot::room_for(disk, snapshot::file_bytes_for(rows).min(file), floor / 16)
 }
 
 /// Copies the state to a new file, step by step.

@@ -67,6 +67,26 @@ pub fn room_for_copy(disk: &dyn Disk, floor: u64) -> Result<Result<(), String>, 
     room_for(disk, size, floor)
 }
 
+/// The most that a new state file takes for `rows` bytes. Pages may be half full, and an empty database takes space, too.
+pub(crate) fn file_bytes_for(rows: u64) -> u64 {
+    rows.saturating_mul(2).saturating_add(4 << 20)
+}
+
+/// Checks that a state can be built from a snapshot of `bytes`.
+///
+/// An import may use half of `floor`, because it replaces the current state. If it is less than half as large, it
+/// may use nearly all of `floor`: a member whose disk is full gets rid of deleted keys only in this way.
+///
+/// # Errors
+/// The disk failed.
+pub fn room_for_import(disk: &dyn Disk, bytes: u64, floor: u64) -> Result<Result<(), String>, Fault> {
+    let present = file_bytes(disk).context(|| "read the size of the state".into())?;
+    if bytes < present / 2 && room_for(disk, file_bytes_for(bytes), floor / 16)?.is_ok() {
+        return Ok(Ok(()));
+    }
+    room_for(disk, bytes, floor / 2)
+}
+
 /// Checks that `bytes` fit on the disk with `floor` bytes left free.
 ///
 /// # Errors
