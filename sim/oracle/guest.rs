@@ -38,6 +38,8 @@ struct Inner {
     /// For each VM, the orders that may lose data, until they have failed, or a guest has run after their success.
     orders: BTreeMap<&'static str, BTreeMap<u64, Order>>,
     ordered: u64,
+    /// The volume on which each VM has started last.
+    current: BTreeMap<String, String>,
 }
 
 /// What the guest of one volume expects, across attempts and workers.
@@ -60,6 +62,11 @@ struct Order {
     was_used: bool,
 }
 
+/// A volume's name is that of its VM, and a number.
+fn vm_of(volume: &str) -> &str {
+    volume.rsplit_once('-').map_or(volume, |(vm, _)| vm)
+}
+
 /// The notes, and where violations go.
 pub(crate) struct Guests<'a> {
     pub(crate) notes: &'a Notes,
@@ -69,10 +76,12 @@ pub(crate) struct Guests<'a> {
 impl Guests<'_> {
     /// Checks what a guest finds, and returns what it writes.
     pub(crate) fn run(&self, volume: &str, found: Contents, is_memory_garbage: bool) -> Contents {
-        let Inner { writes, guests, saved, orders, .. } = &mut *self.notes.0.lock().unwrap();
+        let Inner { writes, guests, saved, orders, current, .. } = &mut *self.notes.0.lock().unwrap();
         let guest = guests.entry(volume.into()).or_default();
         let mut none = BTreeMap::new();
-        let is_its = |vm: &str| volume.starts_with(&(vm.replace(':', "_") + "-"));
+        // A guest may run on a removed worker, after its VM was deleted and created again. No order reaches it.
+        let is_current = current.get(vm_of(volume)).is_none_or(|current| current == volume);
+        let is_its = |vm: &str| is_current && volume.starts_with(&(vm.replace(':', "_") + "-"));
         let orders = orders.iter_mut().find(|(vm, _)| is_its(vm)).map_or(&mut none, |(_, orders)| orders);
         let disks_of = |order: &Order| -> Vec<u64> {
             let tags = saved.iter().filter(|(tag, _)| order.snapshot.as_ref().is_some_and(|name| tag.ends_with(name)));
@@ -113,7 +122,9 @@ impl Guests<'_> {
 
     /// An attempt starts.
     pub(crate) fn started(&self, volume: &str) {
-        self.notes.0.lock().unwrap().guests.entry(volume.into()).or_default().has_run = false;
+        let inner = &mut *self.notes.0.lock().unwrap();
+        inner.guests.entry(volume.into()).or_default().has_run = false;
+        inner.current.insert(vm_of(volume).into(), volume.into());
     }
 
     /// An attempt has ended, and says that the memory is saved.
