@@ -11,10 +11,11 @@ use protox::prost_reflect::MessageDescriptor;
 const PROTO: &str = "../../proto";
 
 /// Messages that a data directory or an exported VM holds as JSON. Their field names are stored formats.
-const STORED_AS_JSON: [&str; 23] = [
+const STORED_AS_JSON: [&str; 24] = [
     "BackupMachine",
     "BackupReport",
     "BackupRetention",
+    "BackupSource",
     "BackupWork",
     "Catalog",
     "ExpectedBackups",

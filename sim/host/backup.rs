@@ -48,7 +48,8 @@ pub(super) struct BackupChild {
     action: Action,
     /// When the action ends, once it has begun.
     busy_until: Option<Monotonic>,
-    copy: Accounts,
+    /// The names of the volumes that it captures, and its copy of each.
+    copies: Vec<(String, Accounts)>,
     rng: RngStream,
     /// Absent if the attempt only gives its program a capture.
     procedure: Option<(Arc<SimFiles>, BoxFuture<'static, i32>)>,
@@ -61,14 +62,14 @@ struct SimFiles {
     restic: SimRestic,
     ledger: Arc<Ledger>,
     cache: Arc<SimBlobs>,
-    source: String,
+    token: Token,
     steps: Mutex<Steps>,
 }
 
 #[derive(Default)]
 struct Steps {
     wants_capture: bool,
-    captured: Option<Result<Captured>>,
+    captured: Option<Result<Vec<Captured>>>,
     /// The backup that is being downloaded, unless a lock was in the way.
     downloading: Option<String>,
     has_met_lock: bool,
@@ -76,15 +77,16 @@ struct Steps {
 }
 
 impl Files for SimFiles {
-    async fn capture(&self) -> Result<u64> {
+    async fn capture(&self) -> Result<Vec<u64>> {
         self.make_room()?;
         self.steps.lock().unwrap().wants_capture = true;
-        poll_fn(|_| self.steps.lock().unwrap().captured.clone().map_or(Poll::Pending, Poll::Ready)).await.map(|_| 16)
+        let captured = poll_fn(|_| self.steps.lock().unwrap().captured.clone().map_or(Poll::Pending, Poll::Ready));
+        Ok(vec![16; captured.await?.len()])
     }
 
-    async fn upload(&self, tags: &[String]) -> Result<String> {
+    async fn upload(&self, index: usize, host: &str, tags: &[String]) -> Result<String> {
         let captured = self.steps.lock().unwrap().captured.clone().expect("it was captured")?;
-        self.restic.backup(&self.source, tags, captured).await
+        self.restic.backup(host, tags, captured[index]).await
     }
 
     async fn download(&self, snapshot: &Snapshot, locks: bool) -> Result<()> {
@@ -108,6 +110,8 @@ impl Files for SimFiles {
 
     fn print(&self, backup: &Listed) -> Result<()> {
         self.ledger.repositories().listed(&backup.id, backup.at_ms);
+        let line = serde_json::to_string(backup).expect("it has only texts and numbers") + "\n";
+        self.ledger.bank().print(self.token, &line);
         Ok(())
     }
 }
@@ -145,17 +149,23 @@ impl BackupChild {
             let location = lookup(&request.launch.secrets, address::VARIABLE).unwrap_or(work.repository.clone());
             let user = namespace::of(&work.source).into();
             let restic = SimRestic::new(ledger.clone(), location, host, user, rng.stream("restic"));
-            let (ledger, source, steps) = (ledger.clone(), work.source.clone(), Mutex::default());
-            let files = Arc::new(SimFiles { restic, ledger, cache: cache.clone(), source, steps });
+            let files = Arc::new(SimFiles {
+                restic,
+                ledger: ledger.clone(),
+                cache: cache.clone(),
+                token: request.launch.token,
+                steps: Mutex::default(),
+            });
             (files.clone(), async move { volume::run(&files.restic, &*files, &work).await }.boxed())
         });
+        let companions = request.options.backup.iter().flat_map(|work| &work.companions).map(|it| &it.volume);
         Some(Self {
             request: request.clone(),
             ledger: ledger.clone(),
             capture: Capture::default(),
             action: Action::Precopy,
             busy_until: None,
-            copy: [0; 2],
+            copies: [&request.launch.volume].into_iter().chain(companions).map(|name| (name.clone(), [0; 2])).collect(),
             rng: rng.stream("capture"),
             procedure,
         })
@@ -178,7 +188,8 @@ impl BackupChild {
         {
             let mut steps = files.steps.lock().unwrap();
             steps.wants_capture = false;
-            let captured = Captured { accounts: self.copy, at: files.restic.now() };
+            let at = files.restic.now();
+            let captured = self.copies.iter().map(|(_, accounts)| Captured { accounts: *accounts, at }).collect();
             steps.captured = Some(if has_succeeded { Ok(captured) } else { Err(Error::Failed("no capture".into())) });
         }
         let code = self.procedure.as_mut()?.1.as_mut().now_or_never()?;
@@ -212,7 +223,8 @@ impl BackupChild {
         attempts: &mut Attempts,
         volumes: &BTreeMap<String, Volume>,
     ) -> Option<bool> {
-        let accounts = volumes.get(&self.request.launch.volume).map(|volume| volume.image.accounts);
+        let accounts: Option<Vec<Accounts>> =
+            self.copies.iter().map(|(name, _)| Some(volumes.get(name)?.image.accounts)).collect();
         if self.busy_until.is_none() {
             let takes = match self.action {
                 Action::Copy => Duration::from_millis(self.rng.range(0, 2_500)),
@@ -220,8 +232,8 @@ impl BackupChild {
                 Action::Precopy | Action::List | Action::Freeze(_) | Action::Thaw | Action::Finish(_) => Duration::ZERO,
             };
             self.busy_until = Some(now + takes);
-            if let (Action::Copy, Some([debit, _])) = (&self.action, accounts) {
-                self.copy[0] = debit;
+            if let (Action::Copy, Some(accounts)) = (&self.action, &accounts) {
+                self.copy_file(0, accounts);
             }
         }
         if Some(now) < self.busy_until {
@@ -229,15 +241,16 @@ impl BackupChild {
         }
         let outcome = match (&self.action, accounts) {
             (Action::Finish(Ok(())), _) => {
-                self.ledger.bank().captured(&self.request.launch.name, self.copy);
+                sometimes!(self.copies.len() > 1, "a group of volumes was captured at one moment");
+                self.copies.iter().for_each(|(_, copy)| self.ledger.bank().captured(&self.request.launch.name, *copy));
                 return Some(true);
             }
             (Action::Finish(Err(_)), _) | (_, None) => return Some(false),
             (Action::Precopy | Action::Pause, _) => Outcome::Done,
             (Action::List, _) => Outcome::Listed(self.writers(attempts)),
             (Action::Freeze(tokens), _) => self.freeze(tokens.iter(), attempts)?,
-            (Action::Copy, Some([_, credit])) => {
-                self.copy[1] = credit;
+            (Action::Copy, Some(accounts)) => {
+                self.copy_file(1, &accounts);
                 Outcome::Done
             }
             (Action::Thaw, _) => self.thaw(attempts),
@@ -247,8 +260,16 @@ impl BackupChild {
         None
     }
 
+    /// Copies one of the two files of each volume.
+    fn copy_file(&mut self, file: usize, accounts: &[Accounts]) {
+        for ((_, copy), found) in self.copies.iter_mut().zip(accounts) {
+            copy[file] = found[file];
+        }
+    }
+
     fn writers(&self, attempts: &Attempts) -> Writers {
-        let all = attempts.values().filter(|dir| !dir.has_capture && dir.launch.volume == self.request.launch.volume);
+        let is_captured = |volume: &String| self.copies.iter().any(|(name, _)| name == volume);
+        let all = attempts.values().filter(|dir| !dir.has_capture && is_captured(&dir.launch.volume));
         let running = all.clone().filter(|dir| dir.exit.is_none()).map(|dir| dir.launch.token).collect();
         Writers { running, all: all.map(|dir| dir.launch.token).collect() }
     }

@@ -519,7 +519,8 @@ impl Launcher for SimLauncher {
 
     fn read_log(&self, token: Token, offset: u64, bytes: usize) -> io::Result<LogPiece> {
         self.with(token, |attempt| {
-            let text = Bytes::from(format!("attempt {token} of task {}\n", attempt.launch.task));
+            let printed = self.ledger.bank().printed(token);
+            let text = Bytes::from(format!("attempt {token} of task {}\n{printed}", attempt.launch.task));
             let start = (offset as usize).min(text.len());
             let piece = text.slice(start..text.len().min(start + bytes));
             let next = (start + piece.len()) as u64;

@@ -282,7 +282,8 @@ pub(crate) async fn check_output(
             continue;
         }
         let request = OutputRequest { task: task.id, token: attempt.token, follow: true, ..OutputRequest::default() };
-        let expected = format!("attempt {} of task {}\n", attempt.token, task.id);
+        let printed = ledger.bank().printed(Token(attempt.token));
+        let expected = format!("attempt {} of task {}\n{printed}", attempt.token, task.id);
         let deadline = time.now_instant() + WORKER_LEASE * 2;
         let mut last = Err(ClientError::Unavailable("nobody answered".into()));
         while time.now_instant() < deadline {

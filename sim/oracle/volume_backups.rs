@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use cairn_model::ids::Token;
 use cairn_model::io::{Launch, lookup};
 
 use super::Violations;
@@ -28,6 +29,8 @@ struct Inner {
     volumes: BTreeMap<String, Accounts>,
     /// The last start of each teller.
     starts: BTreeMap<String, Start>,
+    /// The standard output of the attempts that run restic.
+    printed: BTreeMap<Token, String>,
 }
 
 /// What a teller has found.
@@ -85,6 +88,14 @@ impl Bank<'_> {
 
     pub(crate) fn restored(&self, volume: &str, accounts: Accounts) {
         self.lock().volumes.insert(volume.into(), accounts);
+    }
+
+    pub(crate) fn print(&self, attempt: Token, line: &str) {
+        self.lock().printed.entry(attempt).or_default().push_str(line);
+    }
+
+    pub(crate) fn printed(&self, attempt: Token) -> String {
+        self.lock().printed.get(&attempt).cloned().unwrap_or_default()
     }
 
     pub(crate) fn last_start(&self, name: &str) -> Option<Start> {

@@ -67,6 +67,7 @@ pub const MARKS: &[&str] = &[
     "a frame crossed a tunnel",
     "a frame of entries was compressed",
     "a group of tasks was assigned",
+    "a group of volumes was captured at one moment",
     "a guest was paused by a full disk",
     "a hedged request was answered first",
     "a host of workflows was lost",

@@ -359,3 +359,55 @@ fn a_put_can_end_the_wait_of_an_update_for_its_backup() {
         assert_eq!(waits(&cluster), !is_skipped, "format {format}");
     }
 }
+
+/// A service on worker 2 whose backups are in the group `shop`.
+fn member_of_group(name: &str, schedule: &str) -> Value {
+    let step = json!({"task": {"command": ["db"]}, "options": {"volumes": ["data"], "scheduling": {"worker": 2}}});
+    let env = json!([{"name": "RESTIC_PASSWORD", "value": "p"}]);
+    let backup = json!({"repository": "s3:shop", "group": "shop", "schedule": schedule, "env": env});
+    json!({"name": name, "steps": [step], "service": {"count": 1}, "backup": backup})
+}
+
+fn with_group(schedule: &str) -> Cluster {
+    let mut cluster = Cluster::new(NEWEST);
+    for name in ["db", "web"] {
+        cluster.send(json!({"put_job": {"spec": member_of_group(name, schedule)}})).unwrap();
+    }
+    cluster.wait(Duration::ZERO);
+    cluster
+}
+
+#[test]
+fn a_scheduled_time_starts_one_backup_for_a_group() {
+    let mut cluster = with_group("0 * * * *");
+    cluster.wait(HOUR);
+    let [task] = &cluster.running(BackupVerb::Store)[..] else { panic!("{:?}", cluster.live()) };
+    assert_eq!(work_of(task).companions.len(), 1);
+    cluster.report(task, json!({"repository_id": "aa", "stored": {"id": "01"}}));
+    cluster.end(task, "REASON_EXITED", 0);
+    assert_eq!(cluster.running_backups(), [""; 0]);
+}
+
+#[test]
+fn a_companion_leaves_a_pending_backup_without_stopping_it() {
+    let mut cluster = with_group("");
+    cluster.order_backup("db/0");
+    cluster.send(json!({"put_job": {"spec": member_of_group("web", "0 3 * * *")}})).unwrap();
+    let volume = cairn_state::volume::of_owner(&cluster.0.view().1, "web/0").unwrap().unwrap().name;
+    cluster.send(json!({"schedule_backup": {"volume": volume}})).unwrap();
+    assert_eq!(cluster.running_backups(), ["db/0"]);
+    assert_eq!(work_of(&cluster.running(BackupVerb::Store)[0]).companions, []);
+}
+
+#[test]
+fn a_released_client_that_scales_a_job_keeps_its_group() {
+    for (knows_format, group) in [(9, "shop"), (NEWEST, "")] {
+        let mut cluster = with_group("");
+        let mut spec = member_of_group("db", "");
+        (spec["service"]["count"], spec["backup"]["group"]) = (json!(2), json!(""));
+        cluster.send(json!({"put_job": {"spec": spec, "replaces": 1, "knows_format": knows_format}})).unwrap();
+        let rows = cluster.0.view().1;
+        let spec = cairn_state::job::spec(&rows, &cairn_state::job::find(&rows, "db").unwrap().unwrap()).unwrap();
+        assert_eq!(spec.backup.unwrap().group, group);
+    }
+}

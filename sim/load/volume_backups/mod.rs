@@ -103,10 +103,12 @@ impl Load for VolumeBackups {
         let (client, node) = run.client(CLIENT_TIMEOUT);
         let world = run.cluster.world.clone();
         let (mut rng, address) = (run.rng("backups of volumes"), address_of(run));
+        let group = *run.rng("group of backups").pick(&["", "banks"]);
         run.background.start(&node, move |goes_on| async move {
             let mut verb = Verb::Put;
             while goes_on() {
-                let result = timeout(COMMAND_MAX, perform(verb, &client, &world.ledger, address, &mut rng)).await;
+                let performed = perform(verb, &client, &world.ledger, address, group, &mut rng);
+                let result = timeout(COMMAND_MAX, performed).await;
                 world.trace.event(format_args!("bank {verb:?}: {result:?}"));
                 client.pause(Duration::from_millis(rng.range(1, 2_000))).await;
                 verb = *rng.pick(VERBS);
@@ -164,9 +166,17 @@ async fn perform(
     client: &Client,
     ledger: &Ledger,
     address: &str,
+    group: &str,
     rng: &mut RngStream,
 ) -> Result<(), ClientError> {
     let repositories = ledger.repositories();
+    let grouped = async |address: &str| {
+        let is_possible = !group.is_empty() && !client.is_before(format::BACKUP_GROUPS).await?;
+        Ok::<_, ClientError>(BackupPolicy {
+            group: if is_possible { group.into() } else { String::new() },
+            ..policy(address)
+        })
+    };
     let owner = format!("{BANK}/0");
     let borrows = TaskOptions { volumes_of: owner.clone(), ..TaskOptions::default() };
     match verb {
@@ -175,7 +185,7 @@ async fn perform(
                 schedule: (*rng.pick(&["", "* * * * *"])).into(),
                 precedes_updates: rng.chance(500),
                 timeout_ms: *rng.pick(&[0, 0, 0, 1_000]),
-                ..policy(if rng.chance(150) { WRONG_PASSWORD } else { address })
+                ..grouped(if rng.chance(150) { WRONG_PASSWORD } else { address }).await?
             };
             client.put("/bank/password", "sesame", None).await?;
             client.put_job(bank(BANK, &rng.range(0, 3).to_string(), Some(policy)), None).await.map(drop)
@@ -207,7 +217,7 @@ async fn perform(
             let capture = Some(Capture { freeze_limit_ms: FREEZE_LIMIT.as_millis() as u64 });
             client.put_job(job(AUDITOR, "sim 60000 0", "", TaskOptions { capture, ..borrows }), None).await.map(drop)
         }
-        Verb::PutVault => client.put_job(bank(VAULT, "", Some(policy(address))), None).await.map(drop),
+        Verb::PutVault => client.put_job(bank(VAULT, "", Some(grouped(address).await?)), None).await.map(drop),
         Verb::StoreVault => client.run_backup(request(&format!("{VAULT}/0"), BackupVerb::Store)).await.map(drop),
         Verb::Maintain => {
             let (mode, forgets_missing) = (*rng.pick(MODES), rng.chance(150));
@@ -332,7 +342,7 @@ async fn finish(client: &Client, request: RunBackup) -> Result<Task, BoxError> {
 }
 
 fn note_reported(task: &Task, ledger: &Ledger) {
-    if let Some(stored) = task.backup_report.as_ref().and_then(|report| report.stored.as_ref()) {
+    for stored in task.backup_report.iter().flat_map(|report| report.stored_backups()) {
         ledger.repositories().note_reported(&stored.id);
     }
 }

@@ -5,11 +5,13 @@ use std::time::Duration;
 use cairn_model::error::Fault;
 use cairn_model::features::RESTIC;
 use cairn_model::ids::NodeId;
+use cairn_model::limits::BACKUP_GROUP_MAX;
 use cairn_model::proto::v1::{Job, JobSpec, Volume};
 use cairn_model::rules::schedule::Schedule;
 use cairn_model::time::WallTime;
 use cairn_state::table::View;
 use cairn_state::volume::backups::{is_covered, is_running, live_task, status};
+use cairn_state::volume::companions::{self, Apart};
 use cairn_state::volume::repositories::{self, maintenance};
 use cairn_state::{volume, worker};
 
@@ -53,8 +55,36 @@ pub(super) fn of_job(rows: &View, job: &Job, spec: &JobSpec, now: WallTime) -> R
         {
             return Ok(Some(format!("lacks the backup of {owner} that was due at {}. {retry}", schedule.text(time))));
         }
+        if let Some(text) = of_group(rows, &volume, spec)? {
+            return Ok(Some(text));
+        }
     }
     Ok(None)
+}
+
+/// Why the last backup of a volume has not captured its whole group, if that still holds.
+fn of_group(rows: &View, volume: &Volume, spec: &JobSpec) -> Result<Option<String>, Fault> {
+    let (group, other_owner) = (companions::group(spec), status(volume).apart_from);
+    if group.is_empty() || other_owner.is_empty() {
+        return Ok(None);
+    }
+    let Some(other) = volume::of_owner(rows, &other_owner)? else { return Ok(None) };
+    let other_spec = companions::spec_of(rows, &other)?;
+    if companions::group(&other_spec) != group {
+        return Ok(None);
+    }
+    let (owner, home) = (volume.owner(), volume.home);
+    let why = match companions::why_apart(rows, volume, spec, &other, &other_spec)? {
+        Some(Apart::Workers) => {
+            format!("they are on different workers. To join them: cairn volume move {other_owner} --to {home}")
+        }
+        Some(Apart::Access) => "their jobs differ in backup.to, backup.env or run_as. Make those equal".into(),
+        Some(Apart::OldWorker) => format!("worker {} needs an upgrade", worker::title_of(rows, NodeId(home))?),
+        None => format!(
+            "a group has at most {BACKUP_GROUP_MAX} volumes, or has changed since. To try now: cairn volume backup {owner}"
+        ),
+    };
+    Ok(Some(format!("backs {owner} up at other moments than {other_owner} of its group {group}: {why}")))
 }
 
 /// What is wrong with the repository of a job's backups, as the end of a sentence about the job.

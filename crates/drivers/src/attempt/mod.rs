@@ -137,7 +137,21 @@ pub(crate) struct Staging {
     pub(crate) dir: PathBuf,
     /// The directory of the volume that is captured.
     pub(crate) volume: PathBuf,
+    /// The directories of the volumes that are captured at the same moment.
+    #[serde(default)]
+    pub(crate) companions: Vec<PathBuf>,
     pub(crate) freeze_limit: std::time::Duration,
+}
+
+impl Staging {
+    pub(crate) fn volumes(&self) -> impl Iterator<Item = &PathBuf> {
+        [&self.volume].into_iter().chain(&self.companions)
+    }
+
+    /// The directory for the capture of the volume at `index` of [`Self::volumes`].
+    pub(crate) fn dir_of(&self, index: usize) -> PathBuf {
+        if index == 0 { self.dir.clone() } else { self.dir.join(format!("companion-{index}")) }
+    }
 }
 
 /// An artifact on the worker: a blob, or a prepared directory.

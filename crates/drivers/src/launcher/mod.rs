@@ -215,7 +215,9 @@ impl Shims {
             // No volume has such a name.
             _ => format!("capture.{}", launch.token),
         };
+        let companions = options.backup.iter().flat_map(|work| &work.companions);
         Some(attempt::Staging {
+            companions: companions.map(|it| self.volumes.path.join(&it.volume)).collect(),
             dir: self.volumes.path.join(format!("{name}.{}", crate::storage::volumes::NEW)),
             volume: self.volumes.path.join(&launch.volume),
             freeze_limit: cairn_model::rules::backup::freeze_limit(&options.capture.unwrap_or_default()),

@@ -28,21 +28,31 @@ pub(super) fn take_for_program(attempt: &Attempt) -> Result<(), String> {
     Source { attempt, staging }.capture_directories().map(drop).map_err(|error| format!("capture the volume: {error}"))
 }
 
-/// The volume that an attempt captures.
+/// The volumes that an attempt captures.
 pub(crate) struct Source<'a> {
     pub(crate) attempt: &'a Attempt,
     pub(crate) staging: &'a Staging,
 }
 
 impl Source<'_> {
-    /// Copies a service's directories to [`DATA`] in the staging directory. Returns them, and how long they were frozen.
-    pub(crate) fn capture_directories(&self) -> io::Result<(Layout, Duration)> {
-        let mut mirror = Mirror::new(&self.staging.volume.join(DATA), &self.staging.dir.join("files"))?;
-        let frozen = self.capture(&mut |deadline| match deadline {
-            Some(deadline) => mirror.complete(deadline),
-            None => mirror.precopy(),
+    /// Copies the directories of each volume to [`DATA`] in [its directory](Staging::dir_of). Returns them, and how long
+    /// they were frozen.
+    pub(crate) fn capture_directories(&self) -> io::Result<(Vec<Layout>, Duration)> {
+        let mut mirrors = Vec::new();
+        for (index, volume) in self.staging.volumes().enumerate() {
+            mirrors.push(Mirror::new(&volume.join(DATA), &self.staging.dir_of(index).join("files"))?);
+        }
+        let frozen = self.capture(&mut |deadline| {
+            mirrors.iter_mut().try_for_each(|mirror| match deadline {
+                Some(deadline) => mirror.complete(deadline),
+                None => mirror.precopy(),
+            })
         })?;
-        Ok((mirror.assemble(&self.staging.dir.join(DATA))?, frozen))
+        let mut layouts = Vec::new();
+        for (index, mirror) in mirrors.into_iter().enumerate() {
+            layouts.push(mirror.assemble(&self.staging.dir_of(index).join(DATA))?);
+        }
+        Ok((layouts, frozen))
     }
 
     /// Calls `copy` without a deadline while the writers run, and with one while they are frozen. Returns for how long
@@ -137,7 +147,8 @@ impl Source<'_> {
                 Err(error) => return Err(error),
             };
             let more = other.launch.volume.iter().flat_map(|volume| &volume.more).map(|(_, dir)| dir.clone());
-            if more.chain(other.driver.volume(&other)).any(|dir| dir.file_name() == self.staging.volume.file_name()) {
+            let is_captured = |dir: PathBuf| self.staging.volumes().any(|it| it.file_name() == dir.file_name());
+            if more.chain(other.driver.volume(&other)).any(is_captured) {
                 writers.all.insert(token);
                 if !has_ended {
                     writers.running.insert(token);

@@ -185,6 +185,7 @@ fn backup_policy(it: &Source<'_, '_>) -> BackupPolicy {
         },
         env: vec![EnvVar { name: "RESTIC_PASSWORD".into(), value: "p".into() }],
         precedes_updates: it.one_in(2),
+        group: it.text(&["", "group"]),
         ..default()
     }
 }
@@ -213,6 +214,7 @@ pub(crate) fn report_backup(it: &Source<'_, '_>) -> ReportBackup {
         is_captured: it.one_in(2),
         waits_for: it.rarely(4, || "PID 1 on w1".into()),
         stored: it.one_in(2).then(|| StoredBackup { id: it.text(&["01", "02"]), ..default() }),
+        stored_companions: it.some(1, || StoredBackup { id: "04".into(), source: volume(it).owner(), ..default() }),
         read_shares: it.some(3, || it.below(28) as u32),
         is_checked: it.one_in(2),
         damage: it.one_in(4).then(|| RepositoryDamage { remedy: it.below(4) as i32, ..default() }),

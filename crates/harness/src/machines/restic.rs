@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_control::problems::Findings;
 use cairn_model::problems::Kind;
-use cairn_model::proto::v1::{BackupReport, BackupVerb, BackupWork, Head, StoredBackup, Task};
+use cairn_model::proto::v1::{BackupReport, BackupSource, BackupVerb, BackupWork, Head, StoredBackup, Task};
 use cairn_model::rules::namespace;
 use cairn_model::time::ClusterTime;
 use cairn_state::{calendar, job};
@@ -56,17 +56,20 @@ impl Restic {
         let mut report = BackupReport { number: 1, repository_id: id.clone(), ..BackupReport::default() };
         match work.verb() {
             BackupVerb::Store => {
-                self.stored += 1;
-                let stored = StoredBackup {
-                    id: format!("{:08x}", self.stored),
-                    at_ms: calendar::now(head).unwrap_or_default().0,
-                    source: work.source.clone(),
-                    ..StoredBackup::default()
-                };
                 let repository = self.repositories.entry(id).or_default();
-                repository.snapshots.insert(stored.id.clone());
-                repository.reported.push((stored.clone(), head.tasks_submitted));
-                (report.is_captured, report.stored) = (true, Some(stored));
+                for BackupSource { source, .. } in cairn_model::rules::backup::sources(work) {
+                    self.stored += 1;
+                    let at_ms = calendar::now(head).unwrap_or_default().0;
+                    let stored =
+                        StoredBackup { id: format!("{:08x}", self.stored), at_ms, source, ..Default::default() };
+                    repository.snapshots.insert(stored.id.clone());
+                    repository.reported.push((stored.clone(), head.tasks_submitted));
+                    match report.stored {
+                        None => report.stored = Some(stored),
+                        Some(_) => report.stored_companions.push(stored),
+                    }
+                }
+                report.is_captured = true;
             }
             BackupVerb::Maintain if exists => self.maintain(task, work, &mut report),
             BackupVerb::List if exists => {}

@@ -31,6 +31,8 @@ pub(super) struct BackupFile {
     /// Variables of restic, with secrets as in the job's `env`. Default for `RESTIC_PASSWORD`: `{secret:backup-password}`.
     #[schemars(with = "BTreeMap<String, Either<String, Either<f64, bool>>>")]
     env: BTreeMap<String, Value>,
+    /// A name. The volumes of the services with the same one are captured at one moment, if they are on one worker.
+    group: String,
     /// With "update", each update starts only after a backup.
     before: Option<String>,
     /// How long an instance may be frozen before its backup fails, up to "10m". Default: "30s".
@@ -81,6 +83,7 @@ impl BackupFile {
             }),
             env: self.env.into_iter().map(variable).collect::<Result<_, Fault>>()?,
             secrets,
+            group: self.group,
             precedes_updates: self.before.is_some(),
             freeze_limit_ms: millis("backup.freeze_limit", self.freeze_limit, span)?.unwrap_or(0),
             timeout_ms: millis("backup.timeout", self.timeout, span)?.unwrap_or(0),

@@ -216,6 +216,7 @@ fn of_backup(policy: BackupPolicy) -> Keys {
         precedes_updates,
         freeze_limit_ms,
         timeout_ms,
+        group,
     } = policy;
     let of_keep = |BackupRetention { last, hourly, daily, weekly, monthly, yearly }| {
         keys()
@@ -230,6 +231,7 @@ fn of_backup(policy: BackupPolicy) -> Keys {
         .set("run", schedule)
         .set("timezone", timezone)
         .set("to", repository)
+        .set("group", group)
         .some("before", precedes_updates.then_some("update"))
         .amount("freeze_limit", freeze_limit_ms, time)
         .amount("timeout", timeout_ms, time)

@@ -24,6 +24,8 @@ pub const BACKUP_COMMANDS_MAX: usize = 32;
 pub const BACKUP_READERS_MAX: usize = 64;
 /// The backups from one worker to one repository that run at once.
 pub const BACKUPS_AT_ONCE_MAX: usize = 4;
+/// The volumes of a group that are captured at one moment.
+pub const BACKUP_GROUP_MAX: usize = 16;
 /// Bytes of a worker's report about a task that runs restic.
 pub const BACKUP_REPORT_BYTES_MAX: usize = CATALOG_BYTES_MAX;
 

@@ -12,8 +12,8 @@ use crate::error::Reject;
 use crate::features::RESTIC;
 use crate::limits::{FREEZE_LIMIT, FREEZE_LIMIT_MAX, JOB_SPEC_BYTES_MAX};
 use crate::proto::v1::{
-    BackupPolicy, BackupRetention, BackupVerb, BackupWork, Capture, JobSpec, RunBackup, Secret, Task, TaskOptions,
-    TaskSpec,
+    BackupPolicy, BackupRetention, BackupSource, BackupVerb, BackupWork, Capture, JobSpec, RunBackup, Secret, Task,
+    TaskOptions, TaskSpec,
 };
 use crate::time::WallTime;
 use crate::wire::Wire as _;
@@ -37,6 +37,18 @@ pub fn storing(task: &Task) -> Option<&BackupWork> {
     work(task).filter(|work| work.verb() == BackupVerb::Store)
 }
 
+/// The volumes that a task stores: its own, and then its companions.
+pub fn sources(work: &BackupWork) -> Vec<BackupSource> {
+    let own = BackupSource { source: work.source.clone(), volume: work.source_volume.clone() };
+    [own].into_iter().chain(work.companions.iter().cloned()).collect()
+}
+
+/// Whether restic runs alike for two jobs, so that one task can store the volumes of both.
+pub fn has_same_access(one: &JobSpec, other: &JobSpec) -> bool {
+    let access = |spec: &JobSpec| spec.backup.clone().map(|it| (it.repository, it.env, it.secrets));
+    access(one) == access(other) && run_as(one) == run_as(other)
+}
+
 /// How long a capture may freeze the writers of its volume.
 pub fn freeze_limit(capture: &Capture) -> Duration {
     if capture.freeze_limit_ms == 0 { FREEZE_LIMIT } else { Duration::from_millis(capture.freeze_limit_ms) }
@@ -50,9 +62,26 @@ pub fn has_volumes(spec: &JobSpec) -> bool {
             && super::volume::sharing::owners_of_job(spec).iter().any(|owner| job_of(owner) == spec.name)
 }
 
+/// Whether a service uses the volume of one of its places, or would if it ran. That of an instance which was scaled away
+/// stays behind, and belongs to no group.
+pub fn uses_place(spec: &JobSpec, place: u32) -> bool {
+    let Some(service) = &spec.service else { return false };
+    let has_instance = service.on_all_workers || place < service.count.max(1);
+    has_instance && service::owns_volume(spec, place)
+        || super::volume::sharing::owners_of_job(spec).contains(&format!("{}/{place}", spec.name))
+}
+
 /// The job of an instance such as `db/0`, or of a VM.
 pub fn job_of(owner: &str) -> &str {
     service::instance_of(owner).map_or(owner, |(job, _)| job)
+}
+
+/// The name of a task that works for an instance or a VM: `db/backup-0`, or `web/backup`.
+pub fn task_name(owner: &str, verb: &str) -> String {
+    match service::instance_of(owner) {
+        Some((job, place)) => format!("{job}/{verb}-{place}"),
+        None => format!("{owner}/{verb}"),
+    }
 }
 
 /// The instance or VM whose backups a request is about.
@@ -79,7 +108,10 @@ pub fn secrets(policy: &BackupPolicy) -> Vec<Secret> {
 
 /// Whether a worker before 0.6 would do this work wrongly.
 pub(super) fn needs_repositories(work: &BackupWork) -> bool {
-    work.verb() == BackupVerb::Maintain || work.accepts_repository || address::has_placeholders(&work.repository)
+    work.verb() == BackupVerb::Maintain
+        || work.accepts_repository
+        || address::has_placeholders(&work.repository)
+        || !work.companions.is_empty()
 }
 
 /// `BackupStatus.policy`, which is a stored format.
@@ -145,6 +177,12 @@ pub(super) fn check_job(spec: &JobSpec, format: u32) -> Result<(), Reject> {
     let Some(policy) = &spec.backup else { return Ok(()) };
     if !has_volumes(spec) {
         return invalid("backup", "only for a VM, or a service with volumes of its own".into());
+    }
+    if !policy.group.is_empty() {
+        if vm::of(spec).is_some() {
+            return invalid("backup.group", "only for services; a VM's disk is captured alone".into());
+        }
+        job::check_name("backup.group", &policy.group)?;
     }
     check_policy(policy, run_as(spec), format)
 }

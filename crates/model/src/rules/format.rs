@@ -115,6 +115,8 @@ pub const LOG_RECOVERY: u32 = 10;
 /// The first format in which a project keeps its checkpoints and unconfirmed drops, an update can skip its backup, a fixed
 /// port passes from job to job, and a deployer can put a route back.
 pub const PLANNED_DEPLOYS: u32 = 10;
+/// The first format in which one task backs up a group of volumes.
+pub const BACKUP_GROUPS: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -241,6 +241,7 @@ fn of_job(put: &PutJob) -> u32 {
         || spec.steps.iter().any(|step| step.workflow.is_some());
     match () {
         () if spec.backup.iter().any(|policy| address::has_placeholders(&policy.repository)) => format::REPOSITORIES,
+        () if spec.backup.iter().any(|policy| !policy.group.is_empty()) => format::BACKUP_GROUPS,
         () if put.skips_backup || !put.port_homes.is_empty() => format::PLANNED_DEPLOYS,
         () if !put.deploy.is_empty() => format::DEPLOYS,
         () if !super::route::of(spec).is_empty() => format::ROUTES,

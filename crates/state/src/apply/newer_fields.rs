@@ -2,7 +2,7 @@
 
 use cairn_model::error::Fault;
 use cairn_model::proto::v1;
-use cairn_model::rules::format::{ACTORS, CONTAINMENT, REPOSITORIES, SECRETS};
+use cairn_model::rules::format::{ACTORS, BACKUP_GROUPS, CONTAINMENT, REPOSITORIES, SECRETS};
 
 use crate::apply::Apply;
 
@@ -96,11 +96,11 @@ pub(crate) fn drop_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) {
 pub(crate) fn keep_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) -> Result<(), Fault> {
     if apply.has(SECRETS)
         && let Some(v1::command::Kind::PutJob(put)) = &mut command.kind
-        && put.knows_format < SECRETS
+        && put.knows_format < apply.head.format.min(BACKUP_GROUPS)
         && let Some(replaced) = put.replaces
         && let Ok(spec) = cairn_model::rules::job::check_spec_in(apply.head.format, put.spec.as_ref())
         && let Some(stored) = crate::rows::job::version(&apply.rows, &spec.name, replaced)?
-        && let Some(whole) = restore_format_9(spec, stored)
+        && let Some(whole) = restore_fields(spec, stored, put.knows_format)
     {
         put.spec = Some(whole);
     }
@@ -109,7 +109,7 @@ pub(crate) fn keep_newer_fields(apply: &Apply<'_>, command: &mut v1::Command) ->
 
 /// What an older client means by `spec`, if it has made that by reading `stored` and at most changing the count. Taken as it
 /// is, the put would end the job's backups and routes.
-fn restore_format_9(spec: &v1::JobSpec, mut stored: v1::JobSpec) -> Option<v1::JobSpec> {
+fn restore_fields(spec: &v1::JobSpec, mut stored: v1::JobSpec, knows_format: u32) -> Option<v1::JobSpec> {
     if let Some((service, wanted)) = stored.service.as_mut().zip(spec.service.as_ref()) {
         service.count = wanted.count;
     }
@@ -117,7 +117,10 @@ fn restore_format_9(spec: &v1::JobSpec, mut stored: v1::JobSpec) -> Option<v1::J
         let put = v1::PutJob { spec: Some(spec.clone()), ..Default::default() };
         v1::Command { kind: Some(v1::command::Kind::PutJob(put)), ..Default::default() }
     });
-    drop_format_9(&mut as_read);
+    drop_format_10(&mut as_read);
+    if knows_format < SECRETS {
+        drop_format_9(&mut as_read);
+    }
     (as_read == as_sent).then_some(stored)
 }
 
@@ -126,15 +129,19 @@ fn drop_format_10(command: &mut v1::Command) {
     let of_options = |options: &mut v1::TaskOptions| {
         if let Some(it) = &mut options.backup {
             (it.expected, it.accepts_repository, it.maintenance, it.newest) = Default::default();
-            (it.mode, it.shares, it.volumes, it.backups) = Default::default();
+            (it.mode, it.shares, it.volumes, it.backups, it.companions) = Default::default();
         }
     };
     match &mut command.kind {
-        Some(v1::command::Kind::RunBackup(request)) => request.accepts_repository = false,
+        Some(v1::command::Kind::RunBackup(request)) => {
+            request.accepts_repository = false;
+            request.policy.iter_mut().for_each(|policy| policy.group.clear());
+        }
         Some(v1::command::Kind::SubmitWith(submit)) => submit.options.iter_mut().for_each(of_options),
         Some(v1::command::Kind::PutJob(put)) => {
             put.skips_backup = false;
             put.port_homes.clear();
+            put.spec.iter_mut().flat_map(|spec| &mut spec.backup).for_each(|policy| policy.group.clear());
             let steps = put.spec.iter_mut().flat_map(|spec| &mut spec.steps);
             steps.flat_map(|step| &mut step.options).for_each(of_options);
         }

@@ -1,7 +1,7 @@
 //! The tasks that store, list and restore the backups of a volume, and that maintain their repository.
 //!
 //! A snapshot's host is the instance or the VM, and its tags are `cairn-volume`, `volume=NAME`, `cause=CAUSE`, `bytes=SIZE` and,
-//! from 0.6 on, `captured=MILLISECONDS`. That is a stored format.
+//! from 0.6 on, `captured=MILLISECONDS`. That is a stored format. The snapshots of one group have the same time.
 
 #![allow(async_fn_in_trait)] // as in `cairn_model::io::restic`
 
@@ -9,8 +9,10 @@ use std::collections::BTreeSet;
 
 use cairn_model::io::restic::{Error, Process, Restic, Result, Snapshot};
 use cairn_model::limits::{BACKUPS_LISTED_MAX, UNSCHEDULED_BACKUPS_KEPT};
-use cairn_model::proto::v1::{BackupCause, BackupRetention, BackupVerb, BackupWork, MaintainedVolume, StoredBackup};
-use cairn_model::rules::backup::NOT_PRUNED;
+use cairn_model::proto::v1::{
+    BackupCause, BackupRetention, BackupSource, BackupVerb, BackupWork, MaintainedVolume, StoredBackup,
+};
+use cairn_model::rules::backup::{NOT_PRUNED, sources};
 use cairn_model::rules::namespace;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +22,7 @@ use super::{IDS_NAMED_MAX, Listing, Opening, Session, failed};
 const TAG: &str = "cairn-volume";
 
 /// One backup, as a line of JSON in the standard output of a task.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Listed {
     /// The short id of restic's snapshot.
     pub id: String,
@@ -49,11 +51,11 @@ impl Listed {
 
 /// The steps of a task that handle the volume's files.
 pub trait Files {
-    /// Copies one moment of the volume, and returns the bytes of its data.
-    async fn capture(&self) -> Result<u64>;
+    /// Copies one moment of the task's [`sources`], and returns the bytes of the data of each.
+    async fn capture(&self) -> Result<Vec<u64>>;
 
-    /// Stores the capture with `restic backup`, and returns the snapshot's short id.
-    async fn upload(&self, tags: &[String]) -> Result<String>;
+    /// Stores the capture of the source at `index` with `restic backup`, and returns the snapshot's short id.
+    async fn upload(&self, index: usize, host: &str, tags: &[String]) -> Result<String>;
 
     /// Downloads a backup, and makes it the task's new volume. restic takes a shared lock if it `locks`.
     async fn download(&self, snapshot: &Snapshot, locks: bool) -> Result<()>;
@@ -143,18 +145,27 @@ impl<R: Restic + Process> Task<'_, R> {
         } else if !self.work.accepts_repository {
             self.warn_of_loss();
         }
-        let bytes = files.capture().await?;
+        let sizes = files.capture().await?;
         self.session.update(|report| report.is_captured = true);
 
         // restic's own time is that of the upload, which may wait for a lock for hours.
         let at_ms = self.session.restic.now().0;
-        let (volume, cause) = (self.work.source_volume.clone(), self.work.cause());
-        let tags = [series(&volume, cause), vec![format!("bytes={bytes}"), format!("captured={at_ms}")]].concat();
-        let uploaded = self.session.with_lock(|| files.upload(&tags)).await;
-        let id = uploaded.map_err(|error| self.explain_damage(error))?;
-        let source = self.work.source.clone();
-        self.session.note_stored(StoredBackup { id: id.clone(), at_ms, source, ..StoredBackup::default() });
-        files.print(&Listed { id, at_ms, volume, cause: cause_name(cause), bytes })?;
+        let cause = self.work.cause();
+        // The task's own volume comes last, because released clients take the last line for its backup.
+        for (index, (BackupSource { source, volume }, bytes)) in
+            sources(self.work).into_iter().zip(sizes).enumerate().rev()
+        {
+            let tags = [series(&volume, cause), vec![format!("bytes={bytes}"), format!("captured={at_ms}")]].concat();
+            let uploaded = self.session.with_lock(|| files.upload(index, &source, &tags)).await;
+            let id = uploaded.map_err(|error| self.explain_damage(error))?;
+            let stored = StoredBackup { id: id.clone(), at_ms, source, ..StoredBackup::default() };
+            if index == 0 {
+                self.session.note_stored(stored);
+            } else {
+                self.session.update(|report| report.stored_companions.push(stored));
+            }
+            files.print(&Listed { id, at_ms, volume, cause: cause_name(cause), bytes })?;
+        }
         Ok(self.expire_in_format_9().await)
     }
 

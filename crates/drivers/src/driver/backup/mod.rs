@@ -126,17 +126,18 @@ struct Run<'a> {
     staging: &'a Staging,
     work: BackupWork,
     restic: Program<'a>,
-    captured: OnceCell<Captured>,
+    captured: OnceCell<Vec<Captured>>,
 }
 
 impl Files for Run<'_> {
-    async fn capture(&self) -> Result<u64> {
-        let captured = self.capture_volume().map_err(|error| failure(format!("capture the volume: {error}")))?;
-        Ok(self.captured.get_or_init(|| captured).bytes())
+    async fn capture(&self) -> Result<Vec<u64>> {
+        let captured = self.capture_volumes().map_err(|error| failure(format!("capture the volume: {error}")))?;
+        Ok(self.captured.get_or_init(|| captured).iter().map(Captured::bytes).collect())
     }
 
-    async fn upload(&self, tags: &[String]) -> Result<String> {
-        self.upload_capture(self.captured.get().ok_or_else(|| failure("nothing is captured"))?, tags)
+    async fn upload(&self, index: usize, host: &str, tags: &[String]) -> Result<String> {
+        let captured = self.captured.get().and_then(|all| all.get(index));
+        self.upload_capture(captured.ok_or_else(|| failure("nothing is captured"))?, host, tags)
     }
 
     async fn download(&self, snapshot: &Snapshot, locks: bool) -> Result<()> {

@@ -14,12 +14,20 @@ const NAMED_MAX: usize = 3;
 /// The tag and the length before each backup of an encoded catalog.
 const FRAMING_BYTES: usize = 3;
 
+impl BackupReport {
+    /// The backups that the task has stored so far.
+    #[doc(hidden)]
+    pub fn stored_backups(&self) -> impl Iterator<Item = &StoredBackup> + Clone {
+        self.stored.iter().chain(&self.stored_companions)
+    }
+}
+
 impl Catalog {
     /// Records what a task has stored, found and forgotten. A task's later reports repeat its earlier ones.
     #[doc(hidden)]
     pub fn record(&mut self, report: &BackupReport) {
         let mut ids = BTreeSet::from_iter(self.backups.iter().map(|backup| backup.id.clone()));
-        let new = report.stored.iter().chain(&report.found).filter(|backup| ids.insert(backup.id.clone()));
+        let new = report.stored_backups().chain(&report.found).filter(|backup| ids.insert(backup.id.clone()));
         self.backups.extend(new.cloned());
         let forgotten = BTreeSet::from_iter(&report.forgotten);
         self.backups.retain(|backup| !forgotten.contains(&backup.id));

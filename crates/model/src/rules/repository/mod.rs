@@ -48,7 +48,7 @@ pub fn check_report(command: &ReportBackup) -> Result<(), Reject> {
         return invalid("report", format!("{} bytes; at most {BACKUP_REPORT_BYTES_MAX}", command.encoded_len()));
     }
     let Some(report) = &command.report else { return invalid("report", "missing".into()) };
-    let backups = report.stored.iter().chain(&report.found);
+    let backups = report.stored_backups().chain(&report.found);
     if let Some(backup) = backups.clone().find(|backup| backup.source.len() > SOURCE_BYTES_MAX) {
         return invalid("report", format!("a source has {} bytes; at most {SOURCE_BYTES_MAX}", backup.source.len()));
     }

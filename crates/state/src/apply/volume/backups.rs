@@ -1,15 +1,15 @@
 //! Starts the tasks that back volumes up, and records their results.
 //!
 //! Such a task borrows its volume, and belongs to no job: it has the logs and the retention of any lone task. Users
-//! cannot take its name, which has a slash.
+//! cannot take its name, which has a slash. It may also take [companions], whose rows then name it, too.
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::{TaskId, Token};
 use cairn_model::limits::BACKUP_TIMEOUT;
 use cairn_model::proto::v1::{
-    BackupCause, BackupMachine, BackupPolicy, BackupVerb, BackupWork, Capture, File, JobSpec, ReportBackup,
-    ReportBackupReply, Repository, RunBackup, RunBackupReply, ScheduleBackup, StoredBackup, Task, TaskOptions,
-    TaskPhase, TaskSpec, Volume,
+    BackupCause, BackupMachine, BackupPolicy, BackupSource, BackupVerb, BackupWork, Capture, File, JobSpec,
+    ReportBackup, ReportBackupReply, Repository, RunBackup, RunBackupReply, ScheduleBackup, StoredBackup, Task,
+    TaskOptions, TaskPhase, TaskSpec, Volume,
 };
 use cairn_model::rules::backup::{self, NOT_PRUNED, policy_hash, repository_hash};
 use cairn_model::rules::{format, repository};
@@ -18,8 +18,8 @@ use super::repositories::{self, Sighting};
 use super::{catalogs, maintenance, restore, write};
 use crate::apply::{Apply, event, save, task};
 use crate::rows::feed::Change;
-use crate::rows::volume::backups::{access, awaited, is_covered, live_task, status, task_name};
-use crate::rows::volume::{find, of_owner};
+use crate::rows::volume::backups::{access, awaited, can_leave, is_covered, live_task, status, task_name};
+use crate::rows::volume::{companions, find, of_owner};
 use crate::rows::{self, calendar, job, vm};
 use crate::wording::{EventDetail, Refusal, RefusalDetail, frozen};
 
@@ -110,10 +110,19 @@ fn follow_policy(apply: &mut Apply<'_>, name: &str) -> Result<Option<(Volume, Jo
     Ok(Some((volume, spec)))
 }
 
-/// Stops a volume's pending backup. The end of a task that its volume does not name is no failed backup.
+/// Stops a volume's pending backup, or takes a companion out of it. The end of a task that its volume does not name is no failed backup.
 fn withdraw(apply: &mut Apply<'_>, volume: &mut Volume, task: &Task) -> Result<(), Fault> {
     volume.backup.get_or_insert_default().task = 0;
     write(apply, volume)?;
+    if can_leave(volume, task) {
+        return Ok(());
+    }
+    for source in backup::work(task).map(backup::sources).unwrap_or_default() {
+        if let Some(mut other) = find(&apply.rows, &source.volume)?.filter(|it| status(it).task == task.id) {
+            other.backup.get_or_insert_default().task = 0;
+            write(apply, &other)?;
+        }
+    }
     task::stop(apply, TaskId(task.id)).map(drop)
 }
 
@@ -131,6 +140,8 @@ fn start(
     policy: &BackupPolicy,
     Order { cause, accepts_repository }: Order,
 ) -> Result<TaskId, Fault> {
+    let companions = companions::of(&apply.rows, &volume, job)?;
+    let source_of = |(it, _): &(Volume, _)| BackupSource { source: it.owner(), volume: it.name.clone() };
     let mut work = BackupWork {
         verb: BackupVerb::Store.into(),
         repository: policy.repository.clone(),
@@ -139,6 +150,7 @@ fn start(
         cause: cause.into(),
         machine: machine(job).filter(|_| volume.place.is_none()),
         accepts_repository,
+        companions: companions.taken.iter().map(source_of).collect(),
         ..BackupWork::default()
     };
     if apply.has(format::REPOSITORIES) {
@@ -148,19 +160,24 @@ fn start(
     }
     let (spec, options) = backup::process(policy, backup::run_as(job));
     let spec = TaskSpec { name: task_name(&work.source, "backup"), timeout_ms: timeout_ms(policy), ..spec };
-    let capture = Some(Capture { freeze_limit_ms: policy.freeze_limit_ms });
+    // No job is frozen for longer than it allows.
+    let policies = [policy].into_iter().chain(companions.taken.iter().map(|(_, policy)| policy));
+    let capture = policies.map(|it| Capture { freeze_limit_ms: it.freeze_limit_ms }).min_by_key(backup::freeze_limit);
     let options = TaskOptions { capture, backup: Some(work), ..options };
     let id = task::create(apply, Task { spec: Some(spec), options: Some(options), ..Task::default() })?;
 
-    let status = volume.backup.get_or_insert_default();
-    status.task = id.0;
-    status.repository = repository_hash(&volume.job, &policy.repository);
     if cause == BackupCause::Schedule {
-        status.scheduled_ms = calendar::now(&apply.head).unwrap_or_default().0;
+        volume.backup.get_or_insert_default().scheduled_ms = calendar::now(&apply.head).unwrap_or_default().0;
     }
-    write(apply, &volume)?;
-    event::note_job(apply, &volume.job, EventDetail::BackupStarted { owner: &volume.owner(), task: id.0 })?;
-    continue_update(apply, &volume, id.0, None)?;
+    for mut volume in [volume].into_iter().chain(companions.taken.into_iter().map(|(other, _)| other)) {
+        let status = volume.backup.get_or_insert_default();
+        status.task = id.0;
+        status.repository = repository_hash(&volume.job, &policy.repository);
+        status.apart_from.clone_from(&companions.apart_from);
+        write(apply, &volume)?;
+        event::note_job(apply, &volume.job, EventDetail::BackupStarted { owner: &volume.owner(), task: id.0 })?;
+        continue_update(apply, &volume, id.0, None)?;
+    }
     Ok(id)
 }
 
@@ -234,7 +251,7 @@ pub(crate) fn on_task_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fa
         maintenance::note_damage(apply, task, work)?;
     }
     match work.verb() {
-        BackupVerb::Store => record_result(apply, task, work),
+        BackupVerb::Store => record_results(apply, task, work),
         BackupVerb::Maintain => maintenance::on_ended(apply, task, work),
         BackupVerb::Restore if task.phase() == TaskPhase::Succeeded => restore::on_downloaded(apply, task, work),
         BackupVerb::Restore | BackupVerb::List | BackupVerb::Unspecified => Ok(()),
@@ -253,25 +270,53 @@ pub(super) fn failure(task: &Task) -> String {
     }
 }
 
-fn record_result(apply: &mut Apply<'_>, task: &Task, work: &BackupWork) -> Result<(), Fault> {
+fn is_stored(task: &Task) -> bool {
+    let exit = task.attempts.last().and_then(|attempt| attempt.exit.as_ref());
+    task.phase() == TaskPhase::Succeeded || exit.is_some_and(|exit| exit.code == Some(NOT_PRUNED))
+}
+
+fn record_results(apply: &mut Apply<'_>, task: &Task, work: &BackupWork) -> Result<(), Fault> {
+    if is_stored(task) && task.backup_report.is_none() && apply.has(format::REPOSITORIES) {
+        let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
+        repositories::remember(apply, work, &Sighting { task: task.id, worker, id: "" })?;
+    }
+    for source in backup::sources(work) {
+        if let Some(volume) = find(&apply.rows, &source.volume)?.filter(|it| status(it).task == task.id) {
+            record_result(apply, task, work, &source.source, volume)?;
+        }
+    }
+    Ok(())
+}
+
+fn record_result(
+    apply: &mut Apply<'_>,
+    task: &Task,
+    work: &BackupWork,
+    owner: &str,
+    mut volume: Volume,
+) -> Result<(), Fault> {
     let attempt = task.attempts.last().cloned().unwrap_or_default();
     let has_succeeded = task.phase() == TaskPhase::Succeeded;
-    let is_stored = has_succeeded || attempt.exit.as_ref().is_some_and(|exit| exit.code == Some(NOT_PRUNED));
-    if is_stored && task.backup_report.is_none() && apply.has(format::REPOSITORIES) {
-        repositories::remember(apply, work, &Sighting { task: task.id, worker: attempt.worker, id: "" })?;
-    }
-    let Some(mut volume) = find(&apply.rows, &work.source_volume)?.filter(|it| status(it).task == task.id) else {
-        return Ok(());
-    };
+    let is_stored = is_stored(task);
+    let is_companion = volume.name != work.source_volume;
 
     let status = volume.backup.get_or_insert_default();
+    // A companion that was left out at the assignment has kept its turn.
+    if is_companion && work.cause() == BackupCause::Schedule {
+        status.scheduled_ms = task.submitted_at_ms;
+    }
     if is_stored {
         sometimes!("a volume was backed up");
         status.stored_task = task.id;
         // A short attempt ends before its start is reported.
         status.stored_ms = if attempt.started_at_ms > 0 { attempt.started_at_ms } else { attempt.ended_at_ms };
         let repository = repository::address::key(&volume.job, &work.repository);
-        let stored = task.backup_report.as_ref().and_then(|report| report.stored.clone());
+        let report = task.backup_report.clone().unwrap_or_default();
+        let stored = if is_companion {
+            report.stored_companions.into_iter().find(|it| it.source == owner)
+        } else {
+            report.stored
+        };
         status.stored = stored.map(|stored| StoredBackup { repository, ..stored });
     }
     status.failed_task = if has_succeeded { 0 } else { task.id };
@@ -280,7 +325,6 @@ fn record_result(apply: &mut Apply<'_>, task: &Task, work: &BackupWork) -> Resul
     let reason = status.failure.clone();
     write(apply, &volume)?;
 
-    let owner = &work.source;
     let detail = if is_stored {
         EventDetail::BackupStored { owner }
     } else {

@@ -14,8 +14,10 @@ pub(super) fn note(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {
     if let Some(borrowed) = &task.borrowed {
         note_one(apply, task, &borrowed.volume, &options.volumes)?;
     }
-    for (borrowed, shared) in task.more_borrowed.iter().zip(&options.more_volumes) {
-        note_one(apply, task, &borrowed.volume, std::slice::from_ref(&shared.name))?;
+    for (at, borrowed) in task.more_borrowed.iter().enumerate() {
+        // The companions of a backup are borrowed whole.
+        let directory = options.more_volumes.get(at).map(|shared| shared.name.clone());
+        note_one(apply, task, &borrowed.volume, directory.as_slice())?;
     }
     Ok(())
 }

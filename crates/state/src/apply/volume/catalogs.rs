@@ -20,7 +20,8 @@ pub(super) fn of(apply: &Apply<'_>, row: &Repository) -> Result<Catalog, Fault> 
 
 /// Records which backups a task has stored, found, missed or forgotten.
 pub(super) fn on_report(apply: &mut Apply<'_>, work: &BackupWork, report: &BackupReport) -> Result<(), Fault> {
-    if report.stored.is_none() && !report.is_compared && report.missing.is_empty() && report.forgotten.is_empty() {
+    let has_stored = report.stored_backups().next().is_some();
+    if !has_stored && !report.is_compared && report.missing.is_empty() && report.forgotten.is_empty() {
         return Ok(());
     }
     let rows = of_namespace(apply, namespace::of(&work.source))?;

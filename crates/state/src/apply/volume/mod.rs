@@ -165,6 +165,7 @@ pub(crate) fn on_removed(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> 
 /// Replaces a row by one that says "deleted".
 fn bury(apply: &mut Apply<'_>, volume: Volume) -> Result<(), Fault> {
     let backup = rows::volume::backups::live_task(&apply.rows, &volume)?;
+    let backup = backup.filter(|task| !rows::volume::backups::can_leave(&volume, task));
     let Volume { name, job, place, deletes_up_to, is_replaced, .. } = volume;
     settle(apply, Volume { name, job, place, deletes_up_to, is_replaced, is_deleted: true, ..Volume::default() })?;
     if let Some(backup) = backup {

@@ -2,9 +2,10 @@
 
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
-use cairn_model::proto::v1::{BackupPolicy, BackupStatus, Borrowed, Job, JobSpec, RunBackup, Task, Volume};
-use cairn_model::rules::backup::{job_of, run_as, source};
-use cairn_model::rules::service::{instance_of, owns_volume};
+use cairn_model::proto::v1::{BackupPolicy, BackupStatus, Borrowed, Job, JobSpec, RunBackup, Task, TaskPhase, Volume};
+pub use cairn_model::rules::backup::task_name;
+use cairn_model::rules::backup::{job_of, run_as, source, work};
+use cairn_model::rules::service::owns_volume;
 use cairn_model::table::Read;
 
 use super::turns::{self, Turn};
@@ -53,18 +54,22 @@ pub fn awaited(rows: &impl Read, job: &Job, spec: &JobSpec) -> Result<Vec<Volume
     Ok(awaited)
 }
 
-/// The name of a task that works for an instance or a VM: `db/backup-0`, or `web/backup`.
-pub fn task_name(owner: &str, verb: &str) -> String {
-    match instance_of(owner) {
-        Some((job, place)) => format!("{job}/{verb}-{place}"),
-        None => format!("{owner}/{verb}"),
-    }
-}
-
 /// The task that backs a volume up, unless it has ended.
 pub fn live_task(rows: &impl Read, volume: &Volume) -> Result<Option<Task>, Fault> {
     let Some(status) = &volume.backup else { return Ok(None) };
-    Ok(task::find(rows, TaskId(status.task))?.filter(|task| !task::is_ended(task)))
+    let Some(task) = task::find(rows, TaskId(status.task))?.filter(|task| !task::is_ended(task)) else {
+        return Ok(None);
+    };
+    let Some(work) = work(&task).filter(|work| work.source_volume != volume.name) else { return Ok(Some(task)) };
+    // A companion is free once the task has left it out, or will do so.
+    let is_named = work.companions.iter().any(|it| it.volume == volume.name);
+    let is_taken = is_named && find(rows, &work.source_volume)?.is_some_and(|own| own.home == volume.home);
+    Ok(is_taken.then_some(task))
+}
+
+/// Whether a volume's [live task](live_task) can go on without it, because it is a companion and nothing is captured yet.
+pub(crate) fn can_leave(volume: &Volume, task: &Task) -> bool {
+    task.phase() == TaskPhase::Pending && work(task).is_some_and(|work| work.source_volume != volume.name)
 }
 
 /// Whether the task that backs a volume up has a worker.
@@ -84,11 +89,30 @@ pub(super) fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
     if work.expected.is_some() {
         work.expected = Some(repositories::expected(rows, &volume.job, &work.repository, volume.home)?);
     }
+    // A companion that has left or is leaving gets a backup of its own afterwards.
+    let mut companions = Vec::new();
+    for companion in std::mem::take(&mut work.companions) {
+        if let Some(other) = find(rows, &companion.volume)?
+            && other.home == volume.home
+            && status(&other).task == task.id
+            && obstacle(rows, &other)?.is_empty()
+        {
+            work.companions.push(companion);
+            companions.push(other);
+        }
+    }
     let mut waits_for = obstacle(rows, &volume)?;
     if waits_for.is_empty() {
-        let turn = Turn::new(&volume, work, None);
-        waits_for = turn.obstacle(rows, &turns::running(rows, &all(rows)?)?)?.unwrap_or_default();
+        let running = turns::running(rows, &all(rows)?)?;
+        for captured in [&volume].into_iter().chain(&companions) {
+            if let Some(why) = Turn::new(captured, work, None).obstacle(rows, &running)? {
+                waits_for = why;
+                break;
+            }
+        }
     }
+    let borrow = |other: Volume| Borrowed { volume: other.name, home: other.home, waits_for: String::new() };
+    task.more_borrowed = companions.into_iter().map(borrow).collect();
     task.borrowed = Some(Borrowed { waits_for, volume: volume.name, home: volume.home });
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 pub mod backups;
 pub(crate) mod borrow;
+pub mod companions;
 pub(crate) mod copies;
 pub mod drain;
 pub(crate) mod group;

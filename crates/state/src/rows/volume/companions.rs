@@ -1,0 +1,102 @@
+//! The volumes that a backup captures together with its own, because their jobs have the same `backup.group`.
+//!
+//! One task freezes the writers of all, and stores a snapshot of each with the same time. It runs on one worker, with one
+//! repository and one user, so a volume that differs in these is backed up apart.
+
+use std::collections::BTreeMap;
+
+use cairn_model::error::Fault;
+use cairn_model::ids::NodeId;
+use cairn_model::limits::BACKUP_GROUP_MAX;
+use cairn_model::proto::v1::{BackupPolicy, JobSpec, Volume};
+use cairn_model::rules::backup::{has_same_access, uses_place};
+use cairn_model::rules::{namespace, task};
+use cairn_model::table::Read;
+
+use super::all;
+use super::backups::live_task;
+use crate::rows::{job, member, worker};
+
+/// Why two volumes of a group are captured at different moments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Apart {
+    /// They are on different workers.
+    Workers,
+    /// Their jobs differ in the repository, its variables or the user.
+    Access,
+    /// Their worker has a version that captures one volume at a time.
+    OldWorker,
+}
+
+/// The other volumes of a group.
+#[derive(Default)]
+pub(crate) struct Companions {
+    /// Those that a new backup takes, each with its job's policy.
+    pub(crate) taken: Vec<(Volume, BackupPolicy)>,
+    /// The owner of one that no backup can take; empty if there is none.
+    pub(crate) apart_from: String,
+}
+
+/// Finds the companions of a volume whose job has `spec`. One that another backup has is left to that.
+pub(crate) fn of(rows: &impl Read, volume: &Volume, spec: &JobSpec) -> Result<Companions, Fault> {
+    let mut companions = Companions::default();
+    if group(spec).is_empty() {
+        return Ok(companions);
+    }
+    let mut specs = BTreeMap::new();
+    for other in all(rows)? {
+        let is_usable = other.is_made && !other.is_deleted;
+        if !is_usable || other.name == volume.name || namespace::of(&other.job) != namespace::of(&volume.job) {
+            continue;
+        }
+        if !specs.contains_key(&other.job) {
+            specs.insert(other.job.clone(), spec_of(rows, &other)?);
+        }
+        let other_spec = &specs[&other.job];
+        if group(other_spec) != group(spec) || !is_used(rows, &other, other_spec)? {
+            continue;
+        }
+        let is_full = companions.taken.len() + 1 >= BACKUP_GROUP_MAX;
+        if is_full || why_apart(rows, volume, spec, &other, other_spec)?.is_some() {
+            companions.apart_from = other.owner();
+        } else if live_task(rows, &other)?.is_none() {
+            companions.taken.push((other, other_spec.backup.clone().unwrap_or_default()));
+        }
+    }
+    Ok(companions)
+}
+
+fn is_used(rows: &impl Read, volume: &Volume, spec: &JobSpec) -> Result<bool, Fault> {
+    let Some(place) = volume.place.filter(|place| uses_place(spec, *place)) else { return Ok(false) };
+    let is_global = spec.service.as_ref().is_some_and(|service| service.on_all_workers);
+    Ok(!is_global || member::is_live(rows, NodeId(place.into()))?)
+}
+
+/// The name of a job's group; empty if it has none.
+pub fn group(spec: &JobSpec) -> &str {
+    spec.backup.as_ref().map_or("", |policy| &policy.group)
+}
+
+/// The specification of a volume's job. It is empty once the job is being removed.
+pub fn spec_of(rows: &impl Read, volume: &Volume) -> Result<JobSpec, Fault> {
+    let Some(job) = job::find(rows, &volume.job)?.filter(|job| !job.removed) else { return Ok(JobSpec::default()) };
+    Ok(job::version(rows, &job.name, job.version)?.unwrap_or_default())
+}
+
+/// What keeps one task from capturing two volumes, whose jobs have these specifications.
+pub fn why_apart(
+    rows: &impl Read,
+    volume: &Volume,
+    spec: &JobSpec,
+    other: &Volume,
+    other_spec: &JobSpec,
+) -> Result<Option<Apart>, Fault> {
+    if !has_same_access(spec, other_spec) {
+        return Ok(Some(Apart::Access));
+    }
+    if volume.home != other.home {
+        return Ok(Some(Apart::Workers));
+    }
+    let is_old = worker::find(rows, NodeId(volume.home))?.is_some_and(|it| it.understands < task::REPOSITORIES);
+    Ok(is_old.then_some(Apart::OldWorker))
+}
