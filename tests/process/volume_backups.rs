@@ -224,3 +224,50 @@ fn unused_artifacts_make_way_for_a_capture_and_a_command_frees_them() {
     assert_eq!(site.json("worker prune 2")["freed_bytes"], 40 << 20);
     assert_eq!(blobs().len(), 0);
 }
+
+/// Stores each number in its volume, and passes it to the other job, which must pass it back before the next one.
+const PARTNER: &str = r#"
+name = "shop-NAME"
+project = "shop"
+run = "always"
+volumes = ["data"]
+update = { min_healthy = "off" }
+command = ["sh", "-c", """cd $VOLUME_DATA; cp count found; n=0
+while sleep 0.01; do [ "$(cat DIR/OTHER)" -ge $n ] && n=$((n + 1)); echo $n >new; mv new count; echo $n >DIR/NAME.new; mv DIR/NAME.new DIR/NAME; done"""]
+backup = { to = "DIR/shop", group = "shop", env = { RESTIC_PASSWORD = "sesame" } }
+"#;
+
+#[test]
+fn a_group_of_volumes_is_backed_up_and_restored_as_one_moment() {
+    let mut site = Site::start(tempfile::tempdir().unwrap(), &[]);
+    let dir = site.dir.path().join("repositories");
+    for (name, other) in [("db", "web"), ("web", "db")] {
+        let file = PARTNER.replace("NAME", name).replace("OTHER", other).replace("DIR", dir.to_str().unwrap());
+        fs::write(site.dir.path().join(format!("{name}.toml")), file).unwrap();
+        site.cairn(0, &format!("job run {name}.toml"));
+    }
+    let read = |site: &Site, name: &str, file: &str| {
+        let output = site.command(&format!("task exec shop-{name}/0 -- sh -c 'cat $VOLUME_DATA/{file}'")).output();
+        text(&output.unwrap().stdout).trim().parse::<u64>().unwrap_or(0)
+    };
+    until("both count", || read(&site, "web", "count") > 5);
+    site.says(0, "volume backup shop-web/0", "shop-web/0, shop-db/0 were frozen");
+    let stored = site.json("compose -p shop backup");
+    assert_eq!(stored[0]["backup"]["at_ms"], stored[1]["backup"]["at_ms"]);
+    assert_eq!(site.json("volume backups shop-db/0").as_array().unwrap().len(), 2);
+
+    assert_eq!(site.json("compose -p shop restore --dry-run"), stored);
+    site.says(0, "compose -p shop restore", "is restored, and stopped");
+    site.cairn(0, "compose -p shop start");
+    let found = ["db", "web"].map(|name| read(&site, name, "found"));
+    assert!(found[0] > 5 && found[0].abs_diff(found[1]) <= 2, "{found:?}");
+
+    // On two workers they have two moments, which is a problem, and which a restore does not mix by itself.
+    site.add_worker("w3");
+    until("both are online", || site.cairn(0, "worker list").matches("online").count() == 2);
+    site.cairn(0, "volume move shop-web/0 --to 3");
+    site.says(0, "compose -p shop backup", "were captured at different moments");
+    until("that is a problem", || site.server.status().to_string().contains("cairn volume move shop-web/0 --to 2"));
+    site.says(1, "compose -p shop restore", &format!("--backup {}", stored[1]["backup"]["id"].as_str().unwrap()));
+    site.cairn(0, "compose -p shop restore --mixed");
+}

@@ -69,9 +69,10 @@ impl Release {
             "
 name: {NAME}
 x-box: &box {{ image: box, command: {GOOD}, stop_grace_period: 1s, deploy: {{ update_config: {{ monitor: 1s }} }} }}
-volumes: {{ data: }}
+volumes: {{ data: , uploads: }}
 services:
   {db_name}: {{ <<: *box, {renamed} command: {GOOD} teller, environment: {{ LABEL: {db} }}, ports: ['5432'], volumes: ['data:/data'] }}
+  files: {{ <<: *box, command: {GOOD} teller, volumes: ['uploads:/uploads'] }}
   migrate: {{ <<: *box, command: sim 300 0, restart: on-failure, depends_on: [{db_name}] }}
   web:
     <<: *box
@@ -84,9 +85,11 @@ services:
 "
         );
         let live = "
+x-backup: &backup { to: '${BUCKET}', group: shop, freeze_limit: 2s, env: { RESTIC_PASSWORD: password } }
 services:
   web: { x-cairn: { route: { hosts: ['${SITE}'], port: 80, tls: false } } }
-  DB: { x-cairn: { backup: { to: '${BUCKET}', before: update, freeze_limit: 2s, env: { RESTIC_PASSWORD: password } } } }
+  DB: { x-cairn: { backup: { <<: *backup, before: update } } }
+  files: { x-cairn: { backup: *backup } }
 ";
         let mut checkout = MemoryCheckout::default();
         checkout.files.insert("/shop/compose.yaml".into(), main);

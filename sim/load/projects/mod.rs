@@ -19,14 +19,16 @@ use async_trait::async_trait;
 use cairn_model::ids::NodeId;
 use cairn_model::io::{BoxError, Io, RngStream};
 use cairn_model::proto::v1::change_access::Change;
-use cairn_model::proto::v1::{CreateToken, NamespaceGrant, NamespacePermission, WorkerStatus};
+use cairn_model::proto::v1::{
+    CreateToken, NamespaceGrant, NamespacePermission, VolumeOrder, WorkerStatus, volume_order,
+};
 use cairn_model::rules::task;
 use cairn_node::{NodeBuilder, Origin};
 use cairn_sdk::client::Client;
 use futures_util::future::join;
 
 use self::files::{PORT, REPOSITORY, Release, SITE};
-use self::user::{Command, DB, Flags, User};
+use self::user::{Command, DB, FILES, Flags, User};
 use super::Load;
 use super::services::specs::{CRASHES, SICK};
 use super::users::add_role;
@@ -59,10 +61,11 @@ enum Incident {
     DownAndUp,
     DeleteVolumes,
     Restore,
+    RestoreAll,
     Drain,
 }
 
-const ALL: [Incident; 11] = {
+const ALL: [Incident; 12] = {
     use self::Incident::*;
     [
         Update,
@@ -75,6 +78,7 @@ const ALL: [Incident; 11] = {
         DownAndUp,
         DeleteVolumes,
         Restore,
+        RestoreAll,
         Drain,
     ]
 };
@@ -293,6 +297,7 @@ impl Drill {
                 }
                 Ok(())
             }
+            Incident::RestoreAll => self.restore_all().await,
             Incident::Drain => self.drain().await,
         }
     }
@@ -364,6 +369,42 @@ impl Drill {
         if self.backups() == before { Err("a backup is not in its repository".into()) } else { Ok(()) }
     }
 
+    /// Volumes on one worker come back as one moment. For others, a restore must be told to mix moments.
+    async fn restore_all(&mut self) -> Result<(), BoxError> {
+        let root = self.users[0].root.clone();
+        let home = async |owner| Ok::<_, BoxError>(root.get_volume(owner).await?.unwrap_or_default().home);
+        if self.rng.chance(700) {
+            let (id, to) = (self.rng.bits().max(1), home(DB).await?);
+            let order = VolumeOrder { id, verb: volume_order::Verb::Move.into(), to, ..VolumeOrder::default() };
+            // It is refused if the volume is there already, and the simulated disks fail now and then.
+            let _ = root.order_volume(FILES, order, |_| {}).await;
+        }
+        let is_together = home(DB).await? == home(FILES).await?;
+        self.repeat_task(&Command::BackUpAll).await?;
+        let newest = |owner| self.ledger.repositories().backups_of(owner).pop().ok_or("there is no backup");
+        let backups = [(DB, newest(DB)?), (FILES, newest(FILES)?)];
+        if is_together != (backups[0].1.captured == backups[1].1.captured) {
+            return Err(format!("the volumes are on one worker: {is_together}; their moments say otherwise").into());
+        }
+        if !is_together {
+            self.expect_no_change(&Command::RestoreAll { allows_mix: false }, false).await?;
+        }
+
+        let replaced = self.volume.take().unwrap_or_default();
+        self.repeat(&Command::RestoreAll { allows_mix: !is_together }).await?;
+        self.must(&Command::Start).await?;
+        for (owner, backup) in backups {
+            let found = self.ledger.bank().last_start(owner).map(|start| start.accounts);
+            if found != Some(backup.accounts) {
+                return Err(format!("{owner} has found {found:?}, and its backup has {:?}", backup.accounts).into());
+            }
+        }
+        if !self.has_copy(&replaced) {
+            return Err(format!("the restore has not kept {replaced} aside").into());
+        }
+        self.expect_live(self.live.clone()).await
+    }
+
     async fn drain(&mut self) -> Result<(), BoxError> {
         let client = self.users[0].root.clone();
         let worker = NodeId(client.get_volume(DB).await?.unwrap_or_default().home);
@@ -373,7 +414,10 @@ impl Drill {
         // The simulated disks fail now and then, and a drain reports a failed move.
         if self.ledger.volume_errors() == errors {
             drained?;
-            if ["shop-db", "shop-web", "shop-proxy"].iter().any(|job| !self.hosts_of(job).is_disjoint(&homes)) {
+            if ["shop-db", "shop-files", "shop-web", "shop-proxy"]
+                .iter()
+                .any(|job| !self.hosts_of(job).is_disjoint(&homes))
+            {
                 return Err(format!("a program runs on the drained host {homes:?}").into());
             }
         }

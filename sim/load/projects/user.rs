@@ -4,6 +4,7 @@ use cairn_compose::images::BUILDERS;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::{BackupVerb, RunBackup};
 use cairn_operate::Failure;
+use cairn_operate::compose::data::Choice;
 use cairn_operate::compose::prepare::Choices;
 use cairn_operate::compose::up::Up;
 use cairn_operate::compose::{Cluster, Done, control};
@@ -16,6 +17,7 @@ use super::files::{NAME, Release};
 use crate::host::workstation::SimWorkstation;
 
 pub(super) const DB: &str = "shop-db/0";
+pub(super) const FILES: &str = "shop-files/0";
 
 #[derive(Clone, Debug)]
 pub(super) enum Command {
@@ -26,6 +28,9 @@ pub(super) enum Command {
     Down { deletes_volumes: bool },
     Backup,
     Restore { backup: String },
+    BackUpAll,
+    RestoreAll { allows_mix: bool },
+    Start,
     Drain(NodeId),
 }
 
@@ -71,6 +76,13 @@ impl User {
                 let request = RunBackup { owner: DB.into(), verb, id: backup.clone(), ..RunBackup::default() };
                 backups::restore(client, progress, request).await.map(drop)
             }
+            Command::BackUpAll => project.await?.back_up_all().await.map(drop),
+            Command::RestoreAll { allows_mix } => {
+                let mut project = project.await?;
+                let backups = project.choose_backups(Choice { allows_mix: *allows_mix, ..Choice::default() }).await?;
+                project.restore(None, &backups).await?.result
+            }
+            Command::Start => control::start(&project.await?, None, &[], false).await.map(drop),
             Command::Drain(worker) => {
                 Drain { worker: *worker, waits: true, waits_for_tasks: true, moves_volumes: true }
                     .run(&self.root, progress)

@@ -2,6 +2,7 @@
 
 mod control;
 mod convert;
+mod data;
 mod import;
 mod one_off;
 mod show;
@@ -77,6 +78,16 @@ pub(crate) enum ComposeCommand {
     /// Start stopped services, and wait until they are healthy
     #[command(after_help = "Example:\n  cairn compose start web")]
     Start(Chosen),
+    /// Back up the volumes of all services that have x-cairn.backup; with -p, it needs no file
+    ///
+    /// The volumes with the same backup.group on one worker are captured at one moment.
+    #[command(after_help = "Example:\n  cairn compose backup")]
+    Backup,
+    /// Stop the project, and restore its volumes from backups of one moment; with -p, it needs no file
+    ///
+    /// The volumes that it had are kept. The project stays stopped, so that you can choose the release that opens the data.
+    #[command(after_help = "Examples:\n  cairn compose restore --dry-run\n  cairn compose restore --at 2h")]
+    Restore(data::Restore),
     /// Fetch what the services' tags mean today; the next up runs that
     #[command(after_help = "Example:\n  cairn compose pull web")]
     Pull(control::Pull),
@@ -184,6 +195,8 @@ impl ComposeCommand {
                 let jobs = start(&cluster, project.as_ref(), chosen.services(), restarts).await?;
                 control::print_jobs(output, &cluster, if restarts { "restarted" } else { "started" }, &jobs);
             }
+            Self::Backup => data::back_up(&source.open(connection).await?.0, output).await?,
+            Self::Restore(restore) => return restore.run(source, connection).await,
             Self::Pull(pull) => pull.run(connection, source.load()?).await?,
             Self::Import(import) => import.run(connection, &source.load()?).await?,
             Self::Config(config) => config.run(source.load()?, output)?,

@@ -60,7 +60,9 @@ pub(super) async fn precede_updates(
         return Ok(());
     }
     for service in services.iter().filter(|it| updated.contains(&it.name) && it.extension.contains_key("backup")) {
-        if client.get_job(&service.job).await?.job.is_some_and(|job| !job.stopped) {
+        let policy = cluster.jobs.get(&service.job).and_then(|spec| spec.backup.as_ref());
+        let has_group = policy.is_some_and(|policy| !policy.group.is_empty());
+        if !has_group && client.get_job(&service.job).await?.job.is_some_and(|job| !job.stopped) {
             warning!(
                 progress,
                 "{0} may write between these backups; for one moment of all, first: cairn compose stop {0}",
@@ -71,13 +73,18 @@ pub(super) async fn precede_updates(
     for job in jobs.iter().filter(|job| planned[**job].backup.is_some()) {
         apply_settings(cluster, job, planned[job]).await?;
     }
+    let mut stored = backups::Stored::default();
     for held in setting.stored.volumes.iter().filter(|held| held.is_own && jobs.contains(job_of(&held.owner))) {
         // A job that gets its first settings only with its own update cannot be backed up before.
         if newest(&client.get_job(job_of(&held.owner)).await?).backup.is_none() {
             continue;
         }
+        let owner = client.qualified(&held.owner);
+        if stored.has(client, &owner).await? {
+            continue;
+        }
         note!(progress, "backing {} up before the update of {}", held.owner, updated.join(", "));
-        match backups::store_next(client, progress, &client.qualified(&held.owner)).await {
+        match stored.add(client, progress, &owner).await {
             Ok(()) => {}
             Err(failure) if failure.is_outage() => return Err(failure),
             Err(failure) => {

@@ -105,14 +105,18 @@ impl Cluster<'_> {
             return;
         }
         let workers = self.client.list_workers().await.unwrap_or_default();
+        let mut stored = backups::Stored::default();
         for volume in volumes {
             let owner = volume.owner();
+            if stored.0.contains_key(&volume.name) {
+                continue;
+            }
             if workers.iter().any(|it| it.id == volume.home && it.status() == v1::WorkerStatus::Offline) {
                 warning!(self.progress, "no backup of {owner} precedes the next up, because its worker is offline");
                 continue;
             }
             note!(self.progress, "backing {owner} up, because the next up may be an update");
-            if let Err(failure) = backups::store_next(&self.client, self.progress, &owner).await {
+            if let Err(failure) = stored.add(&self.client, self.progress, &owner).await {
                 warning!(self.progress, "no backup of {owner} precedes the next up: {failure}");
             }
         }

@@ -5,11 +5,12 @@
 //! | `cluster` | what the cluster has of a project |
 //! | `prepare`, `images`, `secrets`, `omissions`, `ports`, `backups` | all that comes before its jobs are put |
 //! | `plan`, `history` | what a deploy changes, and how the project was before |
-//! | `up`, `revert`, `down`, `control` | the procedures |
+//! | `up`, `revert`, `down`, `control`, `data` | the procedures |
 
 mod backups;
 mod cluster;
 pub mod control;
+pub mod data;
 pub mod down;
 mod history;
 mod images;

@@ -137,4 +137,24 @@ pub(super) fn warn_of_unprotected(progress: &dyn Progress, services: &[Service],
             "the volume of {owner} ({names}) has no backup, although others of the project have; see: x-cairn.backup"
         );
     }
+    let policies = Vec::from_iter(planned.iter().filter_map(|(job, spec)| Some((*job, spec.backup.as_ref()?))));
+    if policies.len() > 1 && policies.iter().all(|(_, policy)| policy.group.is_empty()) {
+        let jobs = Vec::from_iter(policies.iter().map(|(job, _)| *job)).join(" and ");
+        warning!(
+            progress,
+            "{jobs} are backed up at different moments, so their data may not match after a restore; give them the same \
+             backup.group, or different ones if that does not matter"
+        );
+    }
+    for (at, (job, policy)) in policies.iter().enumerate().filter(|(_, (_, policy))| !policy.group.is_empty()) {
+        if let Some((other, first)) = policies[..at].iter().find(|(_, it)| it.group == policy.group)
+            && (&first.schedule, first.keep) != (&policy.schedule, policy.keep)
+        {
+            warning!(
+                progress,
+                "{other} and {job} differ in backup.run or backup.keep, but each backup of their group counts for both, so \
+                 backups may expire early; make those equal"
+            );
+        }
+    }
 }

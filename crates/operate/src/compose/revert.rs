@@ -135,6 +135,7 @@ impl Cluster<'_> {
     ) -> Result<Done, Failure> {
         let Plan { checkpoint, changes, targets } = plan;
         plan::announce(self.progress, &changes);
+        self.await_restores().await?;
         if !changes.iter().any(Change::is_redefinition) {
             note!(
                 self.progress,

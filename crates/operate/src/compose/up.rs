@@ -170,6 +170,7 @@ impl<'a> Up<'a> {
         confirmed: &[UnconfirmedDrop],
     ) -> Result<Done, Failure> {
         let Plan { mut services, imports, mut checked } = plan;
+        preparation.cluster.await_restores().await?;
         // An older deploy may have changed jobs since they were compared. From here on it cannot.
         let compared = preparation.cluster.jobs.clone();
         preparation.cluster.refresh().await?;

@@ -1,6 +1,8 @@
 //! Stores, lists, restores and maintains the backups of a volume. Each starts a task on a worker and follows it, so the
 //! caller needs neither restic nor the repository's credentials.
 
+use std::collections::BTreeMap;
+
 use cairn_jobs::progress::{Progress, one_line};
 use cairn_jobs::status::newest;
 use cairn_jobs::{note, warning};
@@ -10,7 +12,7 @@ use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{
     BackupPolicy, BackupReport, BackupVerb, Job, JobSpec, MaintainRepository, Maintenance, OutputRecord, RunBackup,
-    Task, TaskPhase, Volume, WorkerStatus,
+    StoredBackup, Task, TaskPhase, Volume, WorkerStatus,
 };
 use cairn_model::rules::repository::{address, catalog};
 use cairn_model::rules::restore::IS_HELD;
@@ -33,18 +35,58 @@ pub async fn store(
     owner: &str,
     accepts_repository: bool,
 ) -> Result<Option<Listed>, Failure> {
+    let mut stored = store_group(client, progress, owner, accepts_repository).await?;
+    if stored.len() > 1 {
+        let volume = client.get_volume(owner).await?.unwrap_or_default().name;
+        stored.retain(|backup| backup.volume == volume);
+    }
+    Ok(stored.pop())
+}
+
+/// Returns the backups of the volume and of its companions.
+async fn store_group(
+    client: &Client,
+    progress: &dyn Progress,
+    owner: &str,
+    accepts_repository: bool,
+) -> Result<Vec<Listed>, Failure> {
     let verb = BackupVerb::Store.into();
     let request = RunBackup { owner: owner.into(), verb, accepts_repository, ..RunBackup::default() };
-    Ok(run(client, progress, request).await?.backups.pop())
+    for _ in 0..WAITS_MAX {
+        // The request may join the task of another volume, which leaves this one out if it is moving.
+        let Ended { task, backups, .. } = run(client, progress, request.clone()).await?;
+        if backup::work(&task).is_none_or(|work| backup::sources(work).iter().any(|it| it.source == owner)) {
+            return Ok(backups);
+        }
+        note!(progress, "that backup has left {owner} out; trying again");
+    }
+    Err(Failure::Refused(format!("{WAITS_MAX} backups of its group have left {owner} out; see: cairn volume list")))
+}
+
+/// The backups that one command has stored, by the names of their volumes.
+#[derive(Default)]
+pub(crate) struct Stored(pub(crate) BTreeMap<String, Listed>);
+
+impl Stored {
+    /// Whether the volume of `owner` was backed up, perhaps as the companion of another.
+    pub(crate) async fn has(&self, client: &Client, owner: &str) -> Result<bool, Failure> {
+        Ok(!self.0.is_empty() && client.get_volume(owner).await?.is_some_and(|it| self.0.contains_key(&it.name)))
+    }
+
+    pub(crate) async fn add(&mut self, client: &Client, progress: &dyn Progress, owner: &str) -> Result<(), Failure> {
+        let backups = store_next(client, progress, owner).await?;
+        self.0.extend(backups.into_iter().map(|backup| (backup.volume.clone(), backup)));
+        Ok(())
+    }
 }
 
 /// Like [`store`], but first waits for a backup that is under way. That one may have captured the volume long ago.
-pub(crate) async fn store_next(client: &Client, progress: &dyn Progress, owner: &str) -> Result<(), Failure> {
+async fn store_next(client: &Client, progress: &dyn Progress, owner: &str) -> Result<Vec<Listed>, Failure> {
     let mut waits = 0;
     loop {
-        let refusal = match store(client, progress, owner, false).await {
+        let refusal = match store_group(client, progress, owner, false).await {
             Err(refusal @ Failure::Client(ClientError::Rejected(Reject::Conflict(_)))) => refusal,
-            result => return result.map(drop),
+            result => return result,
         };
         let latest = client.get_volume(owner).await?.and_then(|volume| volume.backup).map_or(0, |status| status.task);
         if latest == 0 || waits == WAITS_MAX {
@@ -63,20 +105,30 @@ pub(crate) async fn store_next(client: &Client, progress: &dyn Progress, owner: 
     }
 }
 
-/// Lists the backups in a repository, with its last maintenance if the cluster knows that repository.
-pub async fn list(
-    client: &Client,
-    progress: &dyn Progress,
-    request: RunBackup,
-) -> Result<(Vec<Listed>, Option<Maintenance>), Failure> {
+/// The backups of one instance or VM.
+pub struct Listing {
+    /// The oldest first.
+    pub backups: Vec<Listed>,
+    /// The state of the repository's maintenance, if the cluster knows that repository.
+    pub maintenance: Option<Maintenance>,
+    /// The newest backup that the cluster knows of is not among them.
+    pub lacks_newest: bool,
+}
+
+/// Lists the backups in a repository.
+pub async fn list(client: &Client, progress: &dyn Progress, request: RunBackup) -> Result<Listing, Failure> {
     let Ended { task, backups, is_whole } = run(client, progress, request).await?;
     if !is_whole {
         return Err(Failure::Refused("the list did not arrive whole; try again".into()));
     }
     // The cluster's knowledge is of another repository if the task has not confirmed the id.
     let is_expected = task.backup_report.as_ref().is_some_and(|report| !report.repository_id.is_empty());
-    let state = if is_expected { backup::work(&task).and_then(|work| work.maintenance.clone()) } else { None };
-    Ok((backups, state))
+    let work = backup::work(&task).cloned().unwrap_or_default();
+    // A cluster that was itself restored knows only an earlier backup, which may have expired since.
+    let is_outdone = |newest: &StoredBackup| backups.iter().any(|it| it.at_ms >= newest.at_ms);
+    let lacks_newest = is_expected && work.newest.as_ref().is_some_and(|newest| !is_outdone(newest));
+    let maintenance = if is_expected { work.maintenance } else { None };
+    Ok(Listing { backups, maintenance, lacks_newest })
 }
 
 /// What a restore has done.
@@ -131,6 +183,19 @@ pub async fn restore(client: &Client, progress: &dyn Progress, request: RunBacku
     let volume = backup::work(&task).map_or("", |work| &work.new_volume).into();
     let home = task.attempts.last().map_or(0, |attempt| attempt.worker);
     Ok(Restored { volume, home, backup, replaced, next })
+}
+
+/// Waits for a restore that is under way, such as that of a command which was interrupted.
+pub(crate) async fn await_restore(client: &Client, progress: &dyn Progress, owner: &str) -> Result<(), Failure> {
+    let name = backup::task_name(owner, "restore");
+    let mut is_noted = false;
+    while let Some(found) = client.get_task(By::Name(name.clone())).await?.found.filter(|it| !task::is_ended(it)) {
+        if !std::mem::replace(&mut is_noted, true) {
+            note!(progress, "waiting for an earlier restore of {owner}; to end it: cairn task stop {}", found.id);
+        }
+        client.pause(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Maintains the repository of a volume's backups. It fails if that has lost one of them.

@@ -6,7 +6,7 @@ use cairn_jobs::worker::WorkerName;
 use cairn_model::limits::DATA_SHARES;
 use cairn_model::proto::v1::{BackupVerb, MaintainRepository, RunBackup};
 use cairn_model::rules::{backup, namespace};
-use cairn_operate::volume::backups::{self, Next, Restored};
+use cairn_operate::volume::backups::{self, Listing, Next, Restored};
 use cairn_sdk::client::Client;
 use cairn_worker::repository::volume::Listed;
 use clap::Args;
@@ -87,7 +87,7 @@ pub(super) async fn store(
 impl Selection {
     pub(super) async fn list(&self, connection: &Connection) -> Result<(), Failure> {
         let (client, request) = self.request(connection, BackupVerb::List).await?;
-        let (backups, state) = backups::list(&client, &Stderr, request).await?;
+        let Listing { backups, maintenance: state, .. } = backups::list(&client, &Stderr, request).await?;
         let verified_ms = |backup: &Listed| state.as_ref()?.verified_ms().filter(|time| *time >= backup.at_ms);
         if connection.output == Output::Json {
             let document = |backup: &Listed| {
