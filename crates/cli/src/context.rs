@@ -264,9 +264,7 @@ impl ContextCommand {
     pub(crate) fn run(self) -> Result<(), Failure> {
         let mut stored = Stored::load()?;
         match self {
-            Self::List { output: Output::Json } => {
-                output::json(&stored.context.keys().map(|it| stored.json(it)).collect())
-            }
+            Self::List { output: Output::Json } => output::json_list(stored.context.keys().map(|it| stored.json(it))),
             Self::List { output } => stored.table(output, stored.context.keys()),
             Self::Status { name, output } => {
                 let name = Some(name.unwrap_or(stored.current.clone()))

@@ -13,6 +13,7 @@ use cairn_model::proto::v1::{Member, MemberRole, StatusReply};
 use cairn_model::rules::format;
 use cairn_model::rules::member::is_server;
 use clap::ValueEnum;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::units::bytes_text;
@@ -60,22 +61,32 @@ pub fn status() -> i32 {
 }
 
 /// Prints one JSON document.
-pub fn json(value: &Value) {
-    say!("{value:#}");
+pub fn json(view: &impl Serialize) {
+    say!("{}", json_text(view));
 }
 
-/// Prints a typed view as one JSON document.
-pub(crate) fn view(view: &impl serde::Serialize) {
-    json(&document(view));
+/// Prints one JSON document that is an array.
+pub(crate) fn json_list(views: impl IntoIterator<Item: Serialize>) {
+    json(&Vec::from_iter(views));
 }
 
-/// A typed view as JSON, with its keys in order.
-pub(crate) fn document(view: &impl serde::Serialize) -> Value {
+/// Prints a JSON document on one line, for commands that print several.
+pub(crate) fn json_line(view: &impl Serialize) {
+    say!("{}", sorted(view));
+}
+
+/// The text that [`json`] prints, without its last newline.
+pub(crate) fn json_text(view: &impl Serialize) -> String {
+    format!("{:#}", sorted(view))
+}
+
+/// Sorts the keys of each object, as all releases print them. The order of a view's fields thus has no effect.
+fn sorted(view: &impl Serialize) -> Value {
     serde_json::to_value(view).expect("a view becomes JSON")
 }
 
 /// Prints a command's result in the chosen format: a JSON document, a row or a sentence.
-pub fn told(output: Output, document: &Value, row: &[impl AsRef<[u8]>], words: std::fmt::Arguments<'_>) {
+pub fn told(output: Output, document: &impl Serialize, row: &[impl AsRef<[u8]>], words: std::fmt::Arguments<'_>) {
     match output {
         Output::Json => json(document),
         Output::Simple => simple(row),
@@ -97,7 +108,7 @@ pub(crate) fn cell(output: Output, name: &str) -> String {
 }
 
 /// Prints one row of a list: as its document, as that row, or with a line for each column.
-pub(crate) fn one(output: Output, document: &Value, head: &[&str], row: &[String]) {
+pub(crate) fn one(output: Output, document: &impl Serialize, head: &[&str], row: &[String]) {
     let lines: Vec<_> =
         head.iter().zip(row).map(|(name, cell)| vec![name.to_lowercase() + ":", cell.clone()]).collect();
     told(output, document, row, format_args!("{}", columns(&["", ""], &lines)[1..].join("\n")));

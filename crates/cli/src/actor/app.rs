@@ -130,7 +130,7 @@ async fn change(
             return Ok(Some(report(failure)));
         }
         match output {
-            Output::Json => say!("{}", json!({ "node": node, verb: reply.changed })),
+            Output::Json => output::json_line(&json!({ "node": node, verb: reply.changed })),
             Output::Simple => output::simple(&[node, &reply.changed.join(",")]),
             Output::Table if reply.changed.is_empty() => say!("{node}: {application} was {verb} already"),
             Output::Table => say!("{node}: {verb} {}", reply.changed.join(", ")),
@@ -156,7 +156,7 @@ fn application_json((node, it): &Found<'_>) -> Value {
 
 fn show(output: Output, found: &[Found<'_>], is_detailed: bool) {
     if output == Output::Json {
-        return output::json(&found.iter().map(application_json).collect());
+        return output::json_list(found.iter().map(application_json));
     }
     let row = |(node, it): &Found<'_>| {
         let passing = it.checks.iter().filter(|check| check.failure.is_empty()).count();

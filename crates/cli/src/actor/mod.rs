@@ -255,7 +255,7 @@ async fn status(client: &Client, output: Output, wanted: &str) -> Result<i32, Fa
 async fn list(client: &Client, output: Output, node: &str) -> Result<i32, Failure> {
     let (nodes, all) = gather(client, node).await?;
     match output {
-        Output::Json => output::json(&all.iter().map(|(node, actor)| actor_json(node, actor)).collect()),
+        Output::Json => output::json_list(all.iter().map(|(node, actor)| actor_json(node, actor))),
         _ => {
             let rows: Vec<_> = all.iter().map(|(node, actor)| actor_row(address(node, actor), node, actor)).collect();
             output::table(output, &COLUMNS, &rows);
@@ -279,7 +279,7 @@ fn tree(output: Output, node: &str, actors: &[ActorStatus]) {
         pending.extend(children.remove(&*actor.name).into_iter().flatten().rev().map(|child| (depth + 1, child)));
     }
     if output == Output::Json {
-        return output::json(&ordered.iter().map(|(_, actor)| actor_json(node, actor)).collect());
+        return output::json_list(ordered.iter().map(|(_, actor)| actor_json(node, actor)));
     }
     let row = |(depth, actor): &(usize, &ActorStatus)| actor_row("  ".repeat(*depth) + &actor.name, node, actor);
     output::table(output, &COLUMNS, &ordered.iter().map(row).collect::<Vec<_>>());
@@ -317,7 +317,7 @@ fn node_json(node: &NodeReport) -> Value {
 
 fn nodes(output: Output, nodes: &[NodeReport], is_detailed: bool) {
     if output == Output::Json {
-        return output::json(&nodes.iter().map(node_json).collect());
+        return output::json_list(nodes.iter().map(node_json));
     }
     let row = |node: &NodeReport| {
         let own = |text: String| if node.unreachable.is_empty() { text } else { "-".into() };

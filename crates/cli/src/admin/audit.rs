@@ -51,7 +51,7 @@ impl AuditCommand {
         }
         match connection.output {
             _ if self.follow => {}
-            Output::Json => output::json(&records.iter().map(document).collect()),
+            Output::Json => output::json_list(records.iter().map(document)),
             output => {
                 let rows: Vec<_> = records.iter().map(row).collect();
                 output::table(output, &["NUMBER", "TIME", "WHO", "ACTION", "TARGET", "DETAIL"], &rows);
@@ -63,7 +63,7 @@ impl AuditCommand {
 
 fn print_line(output: Output, record: &AuditRecord) {
     match output {
-        Output::Json => say!("{}", document(record)),
+        Output::Json => output::json_line(&document(record)),
         Output::Table => say!("{}", row(record).join("  ")),
         Output::Simple => output::simple(&row(record)),
     }

@@ -188,7 +188,7 @@ async fn defragment(client: &Client, ids: &[NodeId], output: Output) -> Result<(
         return Err(error.into());
     }
     if output == Output::Json {
-        output::json(&done.into());
+        output::json(&done);
     }
     Ok(())
 }

@@ -38,7 +38,10 @@ impl Debug {
         let troubles = super::status::texts(&troubles);
         let mut files = vec![
             ("client-version.txt".to_owned(), format!("cairn {}\n", env!("CARGO_PKG_VERSION"))),
-            ("status.json".to_owned(), format!("{:#}\n", output::status_json(&status, &each, &troubles))),
+            (
+                "status.json".to_owned(),
+                format!("{}\n", output::json_text(&output::status_json(&status, &each, &troubles))),
+            ),
         ];
         let members: Vec<_> =
             status.members.iter().filter_map(|row| row.member.as_ref()).filter(|member| is_server(member)).collect();

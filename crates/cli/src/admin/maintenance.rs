@@ -105,7 +105,7 @@ impl MaintainServers {
             }
         }
         if connection.output == Output::Json {
-            output::json(&documents.into());
+            output::json(&documents);
         }
         let last = failures.pop();
         for (id, failure) in failures {

@@ -362,7 +362,7 @@ fn row(status: &NamespaceStatus) -> Vec<String> {
 fn list(output: Output, all: &[NamespaceStatus]) {
     let head = ["NAME", "CPU", "MEMORY", "DISK", "INSTANCES", "VMS", "DRIVERS", "UNIX USERS", "ROLES"];
     match output {
-        Output::Json => output::json(&all.iter().map(document).collect()),
+        Output::Json => output::json_list(all.iter().map(document)),
         Output::Table => {
             let priority = |status: &NamespaceStatus| status.namespace.as_ref().map_or(0, |it| it.priority_max);
             let rows: Vec<_> = all.iter().map(|it| [row(it), vec![priority(it).to_string()]].concat()).collect();

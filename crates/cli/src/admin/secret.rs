@@ -12,7 +12,7 @@ use cairn_model::rules::namespace;
 use cairn_model::rules::secret::{check_qualified, check_value};
 use cairn_sdk::client::{Client, ClientError};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::units::time_text;
 use crate::{Connection, Failure, Output, output};
@@ -184,7 +184,7 @@ fn list(secrets: &[SecretRow], output: Output) {
     if output == Output::Json {
         let shown =
             |it: &SecretRow| json!({ "name": it.name, "set_at_ms": it.set_at_ms, "sealing_key": it.sealing_key });
-        return output::json(&secrets.iter().map(shown).collect::<Value>());
+        return output::json_list(secrets.iter().map(shown));
     }
     let row = |it: &SecretRow| vec![it.name.clone(), time_text(it.set_at_ms), it.sealing_key.clone()];
     output::table(output, &["NAME", "SET", "SEALING KEY"], &secrets.iter().map(row).collect::<Vec<_>>());

@@ -109,7 +109,7 @@ pub struct Drain {
 fn list(output: Output, workers: &[Listed]) {
     let columns = HEAD.len() - usize::from(workers.iter().all(|it| it.0.counted.is_empty()));
     match output {
-        Output::Json => output::json(&workers.iter().map(worker_json).collect()),
+        Output::Json => output::json_list(workers.iter().map(worker_json)),
         Output::Simple => workers.iter().for_each(|it| output::simple(&worker_row(it))),
         Output::Table => output::table(output, &HEAD[..columns], &workers.iter().map(table_row).collect::<Vec<_>>()),
     }

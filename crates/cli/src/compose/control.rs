@@ -17,7 +17,7 @@ pub(super) fn print_jobs(output: Output, cluster: &Cluster<'_>, verb: &str, jobs
         jobs: &'a [String],
     }
     let names = if jobs.is_empty() { "nothing".into() } else { jobs.join(", ") };
-    let document = output::document(&View { project: &cluster.project, jobs });
+    let document = View { project: &cluster.project, jobs };
     output::told(output, &document, jobs, format_args!("{verb} {names}"));
 }
 
@@ -38,7 +38,7 @@ pub(super) fn print_down(output: Output, cluster: &Cluster<'_>, Down { jobs, vol
     let fate = if volumes_deleted { "deleted" } else { "kept" };
     let data =
         if volumes.is_empty() { String::new() } else { format!("; the volumes of {} are {fate}", volumes.join(", ")) };
-    let document = output::document(&View { project, jobs, volumes, volumes_deleted });
+    let document = View { project, jobs, volumes, volumes_deleted };
     output::told(
         output,
         &document,
@@ -84,9 +84,7 @@ impl Pull {
         let images = pull.run(read_cluster(connection, &project.name).await?, &ThisMachine::default(), project).await?;
         match connection.output {
             _ if self.quiet => {}
-            Output::Json => {
-                output::view(&Vec::from_iter(images.iter().map(|it| View { image: &it.name, digest: &it.digest })))
-            }
+            Output::Json => output::json_list(images.iter().map(|it| View { image: &it.name, digest: &it.digest })),
             format => {
                 let rows = Vec::from_iter(images.iter().map(|it| vec![&it.name, &it.digest]));
                 output::table(format, &["IMAGE", "DIGEST"], &rows);

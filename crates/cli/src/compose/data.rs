@@ -64,7 +64,7 @@ fn print(format: Output, backups: &[Backup]) {
         backup: &'a Listed,
     }
     if format == Output::Json {
-        return output::view(&Vec::from_iter(backups.iter().map(|it| View { name: &it.owner, backup: &it.listed })));
+        return output::json(&Vec::from_iter(backups.iter().map(|it| View { name: &it.owner, backup: &it.listed })));
     }
     let row = |Backup { owner, listed, .. }: &Backup| {
         vec![owner.clone(), listed.id.clone(), time_text(listed.at_ms), listed.cause.clone(), bytes_text(listed.bytes)]

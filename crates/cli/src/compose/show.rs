@@ -117,7 +117,7 @@ impl Ps {
                 object["version"] = version.into();
                 object
             };
-            output::json(&rows.into_iter().map(object).collect());
+            output::json_list(rows.into_iter().map(object));
         } else {
             // Scripts count on the columns of `-o simple`.
             if format == Output::Simple {

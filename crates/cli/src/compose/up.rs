@@ -11,10 +11,9 @@ use cairn_operate::deploy::Deployed;
 use cairn_operate::job::Outcome;
 use clap::Args;
 use serde::Serialize;
-use serde_json::Value;
 
 use super::source::{Defaults, Files, Source, builder, installed_builder};
-use crate::job::change;
+use crate::job::change::{self, OutcomeView};
 use crate::job::deploys::{Note, SUPERSEDED};
 use crate::progress::Stderr;
 use crate::workstation::ThisMachine;
@@ -145,7 +144,7 @@ impl Revert {
 struct DeployView<'a> {
     deploy: Option<&'a str>,
     changes: Vec<ChangeView<'a>>,
-    services: BTreeMap<String, Value>,
+    services: BTreeMap<String, OutcomeView>,
 }
 
 #[derive(Serialize)]
@@ -158,7 +157,7 @@ struct ChangeView<'a> {
 /// Prints the outcome of each service when it is known, or with `-o json` all in one document.
 struct Printer {
     output: Output,
-    documents: RefCell<BTreeMap<String, Value>>,
+    documents: RefCell<BTreeMap<String, OutcomeView>>,
 }
 
 impl Printer {
@@ -168,7 +167,7 @@ impl Printer {
 
     fn add(&self, service: &str, outcome: &Outcome) {
         if self.output == Output::Json {
-            self.documents.borrow_mut().insert(service.into(), change::document(outcome));
+            self.documents.borrow_mut().insert(service.into(), OutcomeView::new(outcome));
         } else {
             change::print(self.output, outcome);
         }
@@ -176,7 +175,7 @@ impl Printer {
 
     fn print_document(&self, deploy: Option<&str>, changes: &[Change]) {
         let changes = changes.iter().map(|it| ChangeView { job: &it.job, action: it.action.name(), changes: &it.keys });
-        output::view(&DeployView { deploy, changes: changes.collect(), services: self.documents.take() });
+        output::json(&DeployView { deploy, changes: changes.collect(), services: self.documents.take() });
     }
 
     fn print_plan(&self, changes: &[Change]) {

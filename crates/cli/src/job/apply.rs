@@ -175,7 +175,7 @@ fn print(output: Output, plan: &Plan, results: Option<&Results>, deploy: Option<
         jobs.push(JobView { name, action: action.name(), changes, state, error });
     }
     if output == Output::Json {
-        return output::view(&PlanView { folder: &plan.folder, deploy, jobs });
+        return output::json(&PlanView { folder: &plan.folder, deploy, jobs });
     }
     let row = |job: JobView<'_>| {
         let detail = job.error.or(job.state.map(String::from)).unwrap_or(job.changes.join(" "));

@@ -50,7 +50,7 @@ pub(super) async fn submit(connection: &Connection, mut put: Put<'_>, blobs: Blo
     upload_checked(&client, &Stderr, &put.spec, &blobs).await?;
     let name = &put.spec.name.clone();
     let PutJobReply { version, changed, run } = put.submit(&client, &Stderr, &client.get_job(name).await?).await?;
-    let document = output::document(&View { name, version, changed, run: (run > 0).then_some(run) });
+    let document = View { name, version, changed, run: (run > 0).then_some(run) };
     let words = format_args!("version {version} of job {name} is submitted; see: cairn job status {name}");
     output::told(connection.output, &document, &[name, &version.to_string(), &changed.to_string()], words);
     Ok(())
@@ -79,24 +79,33 @@ pub(crate) fn print(output: Output, outcome: &Outcome) -> i32 {
         Outcome::Scheduled { job, version, changed, .. } => vec![job.clone(), version.to_string(), changed.to_string()],
         Outcome::Run { run, .. } | Outcome::HeldRun { run, .. } => run_row(run),
     };
-    output::told(output, &document(outcome), &row, format_args!("{outcome}"));
+    output::told(output, &OutcomeView::new(outcome), &row, format_args!("{outcome}"));
     i32::from(!outcome.is_success())
 }
 
-pub(crate) fn document(outcome: &Outcome) -> Value {
-    #[derive(Serialize)]
-    #[serde(untagged)]
-    enum View<'a> {
-        Rollout { name: &'a str, version: u64, changed: bool, result: &'static str, why: &'a str },
-        Scheduled { name: &'a str, version: u64, changed: bool, next: &'a [String] },
+/// An outcome as JSON. It owns its text, because `compose up` collects several before it prints them.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub(crate) enum OutcomeView {
+    Rollout { name: String, version: u64, changed: bool, result: &'static str, why: String },
+    Scheduled { name: String, version: u64, changed: bool, next: Vec<String> },
+    Run(Value),
+}
+
+impl OutcomeView {
+    pub(crate) fn new(outcome: &Outcome) -> Self {
+        match *outcome {
+            Outcome::Rollout { ref job, version, changed, ref outcome } => Self::Rollout {
+                name: job.clone(),
+                version,
+                changed,
+                result: outcome.result.name(),
+                why: outcome.why.clone(),
+            },
+            Outcome::Scheduled { ref job, version, changed, ref next, .. } => {
+                Self::Scheduled { name: job.clone(), version, changed, next: next.clone() }
+            }
+            Outcome::Run { ref run, .. } | Outcome::HeldRun { ref run, .. } => Self::Run(run_json(run)),
+        }
     }
-    output::document(&match *outcome {
-        Outcome::Rollout { ref job, version, changed, ref outcome } => {
-            View::Rollout { name: job, version, changed, result: outcome.result.name(), why: &outcome.why }
-        }
-        Outcome::Scheduled { ref job, version, changed, ref next, .. } => {
-            View::Scheduled { name: job, version, changed, next }
-        }
-        Outcome::Run { ref run, .. } | Outcome::HeldRun { ref run, .. } => return run_json(run),
-    })
 }

@@ -60,7 +60,7 @@ impl DeployCommand {
             Self::List { limit } => {
                 let deploys = client.list_deploys(ListDeploys { id: String::new(), limit: *limit }).await?;
                 match connection.output {
-                    Output::Json => output::json(&deploys.iter().map(document).collect()),
+                    Output::Json => output::json_list(deploys.iter().map(document)),
                     output => output::table(output, &HEAD, &Vec::from_iter(deploys.iter().map(row))),
                 }
                 Ok(0)

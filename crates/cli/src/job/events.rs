@@ -68,8 +68,8 @@ fn print_events(output: Output, events: &[Event], with_head: bool) {
         vec![time_text(event.at_ms), event.job.clone(), output::cell(output, &event.kind), event.text.clone()]
     };
     match output {
-        Output::Json if with_head => output::json(&events.iter().map(document).collect()),
-        Output::Json => events.iter().for_each(|event| say!("{}", document(event))),
+        Output::Json if with_head => output::json_list(events.iter().map(document)),
+        Output::Json => events.iter().for_each(|event| output::json_line(&document(event))),
         Output::Table if with_head => {
             output::table(output, &["TIME", "JOB", "EVENT", "WHAT"], &events.iter().map(row).collect::<Vec<_>>());
         }

@@ -64,7 +64,7 @@ pub(super) async fn validate(connection: &Connection, given: &[PathBuf], vars: &
         valid.extend(checked.ok());
     }
     if connection.output == Output::Json {
-        output::json(&documents.into());
+        output::json(&documents);
     }
     if valid.len() < paths.len() {
         return Ok(1);

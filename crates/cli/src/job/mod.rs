@@ -243,7 +243,7 @@ impl JobCommand {
                     return Ok(0);
                 }
                 match connection.output {
-                    Output::Json => output::json(&reply.runs.iter().map(run_json).collect()),
+                    Output::Json => output::json_list(reply.runs.iter().map(run_json)),
                     output => {
                         output::table(output, &RUN_HEAD, &reply.runs.iter().map(run_row).collect::<Vec<_>>());
                     }
@@ -301,7 +301,7 @@ async fn list(connection: &Connection) -> Result<(), Failure> {
             }
             document
         };
-        output::json(&jobs.iter().map(one).collect());
+        output::json_list(jobs.iter().map(one));
         return Ok(());
     }
     let row = |summary: &JobSummary| {

@@ -180,7 +180,7 @@ pub(super) fn history(output: Output, reply: &GetJobReply) {
                 "why": version.why,
             })
         };
-        return output::json(&reply.versions.iter().map(one).collect());
+        return output::json_list(reply.versions.iter().map(one));
     }
     let row = |version: &JobVersion| {
         let note = match &*version.why {

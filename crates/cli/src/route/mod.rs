@@ -60,7 +60,7 @@ impl RouteCommand {
                 let grants = client.list_routes().await?.grants;
                 let rows = Vec::from_iter(grants.iter().map(|it| vec![&it.domain, &it.namespace]));
                 match connection.output {
-                    Output::Json => output::json(&grants.iter().map(grant_json).collect()),
+                    Output::Json => output::json_list(grants.iter().map(grant_json)),
                     output => output::table(output, &["DOMAIN", "NAMESPACE"], &rows),
                 }
             }
@@ -131,7 +131,7 @@ fn list(reply: &ListRoutesReply, output: Output) {
         vec![route.url.clone(), job, format!("{} of {}", route.healthy, route.wanted), source(route).into(), expiry]
     };
     if output == Output::Json {
-        output::json(&reply.routes.iter().map(route_json).collect());
+        output::json_list(reply.routes.iter().map(route_json));
     } else {
         let rows = Vec::from_iter(reply.routes.iter().map(row));
         output::table(output, &["URL", "JOB", "HEALTHY", "CERTIFICATE", "EXPIRES"], &rows);

@@ -305,7 +305,7 @@ impl Kv {
                     tell!("there are more keys than these {}; see --limit", rows.len());
                 }
                 if as_json {
-                    output::json(&rows.iter().map(key_json).collect());
+                    output::json_list(rows.iter().map(key_json));
                 } else {
                     print(connection.output, rows);
                 }
@@ -407,7 +407,7 @@ fn print_event(event: &Event, output: Output) {
             if let Some(before) = before {
                 line["previous"] = key_json(before);
             }
-            say!("{line}");
+            output::json_line(&line);
         }
         Output::Simple => {
             let kind = if gone { "delete" } else { "put" };

@@ -92,7 +92,7 @@ impl Lease {
                 let ttl = renewed?;
                 let seconds = ttl.as_secs();
                 match connection.output {
-                    Output::Json => say!("{}", json!({ "lease": id.to_string(), "ttl": seconds })),
+                    Output::Json => output::json_line(&json!({ "lease": id.to_string(), "ttl": seconds })),
                     Output::Simple => output::simple(&[id.to_string(), seconds.to_string()]),
                     Output::Table => say!("lease {id} lasts {seconds} s from now"),
                 }
@@ -130,7 +130,7 @@ impl Lease {
             Self::List => {
                 let leases = client.leases().await?;
                 match connection.output {
-                    Output::Json => output::json(&leases.iter().map(ToString::to_string).collect()),
+                    Output::Json => output::json_list(leases.iter().map(ToString::to_string)),
                     _ => leases.iter().for_each(|lease| say!("{lease}")),
                 }
             }

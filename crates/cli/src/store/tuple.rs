@@ -184,9 +184,7 @@ impl TupleCommand {
             }
             Self::Spaces if output == Output::Json => {
                 let spaces = client.tuple_spaces().await?.into_iter();
-                output::json(
-                    &spaces.map(|it| json!({ "name": it.name, "tuples": it.count, "bytes": it.bytes })).collect(),
-                );
+                output::json_list(spaces.map(|it| json!({ "name": it.name, "tuples": it.count, "bytes": it.bytes })));
             }
             Self::Spaces => {
                 let bytes = |bytes: u64| if output == Output::Table { bytes_text(bytes) } else { bytes.to_string() };
@@ -204,7 +202,9 @@ fn print(output: Output, tuple: &Tuple, is_held: bool) {
     let (fields, receipt) = (json!(tuple.fields), is_held.then(|| tuple.receipt().to_string()));
     match (output, receipt) {
         (Output::Json, receipt) => {
-            say!("{}", json!({ "id": tuple.id, "fields": fields, "deliveries": tuple.deliveries, "receipt": receipt }));
+            output::json_line(
+                &json!({ "id": tuple.id, "fields": fields, "deliveries": tuple.deliveries, "receipt": receipt }),
+            );
         }
         (_, Some(receipt)) => say!("{receipt}\t{fields}"),
         (_, None) => say!("{fields}"),

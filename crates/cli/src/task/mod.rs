@@ -210,7 +210,7 @@ impl TaskCommand {
                 let now = cairn_sys::wall_ms();
                 tasks.retain(|task| wanted.wants(&client, task, now));
                 match as_json {
-                    true => output::json(&tasks.iter().map(task_json).collect()),
+                    true => output::json_list(tasks.iter().map(task_json)),
                     false if connection.output == Output::Simple => {
                         output::table(connection.output, &[], &tasks.iter().map(task_row).collect::<Vec<_>>());
                     }

@@ -213,7 +213,7 @@ impl VmCommand {
                 match connection.output {
                     Output::Json => {
                         let one = |one: &Snapshot| json!({ "name": one.name, "at_ms": one.at_ms, "bytes": one.bytes });
-                        output::json(&all.iter().map(one).collect());
+                        output::json_list(all.iter().map(one));
                     }
                     output => {
                         output::table(output, &["NAME", "TAKEN", "MEMORY"], &all.iter().map(row).collect::<Vec<_>>())

@@ -91,7 +91,7 @@ impl NetworkCommand {
             Self::List => {
                 let all = client.list_networks().await?.iter().map(summary).collect::<Result<Vec<_>, _>>()?;
                 match output {
-                    Output::Json => output::json(&all.into()),
+                    Output::Json => output::json(&all),
                     _ => table(output, &SUMMARY, &all),
                 }
             }

@@ -163,7 +163,7 @@ pub(super) async fn list(connection: &Connection, client: &Client, all: &[Seen])
     let title = titles(client, connection.output).await;
     let all = all.iter().map(|seen| shown(connection.output, seen, &hosts, &title));
     match connection.output {
-        Output::Json => output::json(&all.map(|one| one.document).collect()),
+        Output::Json => output::json_list(all.map(|one| one.document)),
         output => output::table(output, &HEAD, &all.map(|one| one.row).collect::<Vec<_>>()),
     }
     Ok(())

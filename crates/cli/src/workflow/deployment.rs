@@ -120,7 +120,7 @@ fn listed_row(Listed { deployment, runs, current, version, instances }: Listed) 
 
 fn list(output: Output, all: Vec<Listed>) {
     match output {
-        Output::Json => output::json(&all.into_iter().map(listed_json).collect()),
+        Output::Json => output::json_list(all.into_iter().map(listed_json)),
         _ => output::table(output, &HEAD, &all.into_iter().map(listed_row).collect::<Vec<_>>()),
     }
 }

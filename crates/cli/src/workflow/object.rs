@@ -174,7 +174,7 @@ async fn list(output: Output, client: &Client, name: String) -> Result<(), Clien
         let documents = all
             .iter()
             .map(|it| json!({ "service": it.service, "key": it.key, "values": it.entries, "bytes": it.bytes }));
-        output::json(&documents.collect());
+        output::json_list(documents);
     } else {
         let rows = all
             .iter()

@@ -119,7 +119,7 @@ pub(super) fn settings(output: Output, row: &WorkflowRow) {
 
 pub(super) fn history(output: Output, entries: &[RunEntry]) {
     if output == Output::Json {
-        return output::json(&entries.iter().map(history::to_json).collect());
+        return output::json_list(entries.iter().map(history::to_json));
     }
     let row = |entry: &RunEntry| {
         let result = match (&*entry.error, entry.kind()) {
@@ -140,7 +140,7 @@ pub(super) fn history(output: Output, entries: &[RunEntry]) {
 
 pub(super) fn list(output: Output, runs: &[Run]) {
     if output == Output::Json {
-        return output::json(&runs.iter().map(run_json).collect());
+        return output::json_list(runs.iter().map(run_json));
     }
     let row = |run: &Run| {
         let what = if run.state() == RunState::Stuck { run.trouble.clone() } else { waits(run) };

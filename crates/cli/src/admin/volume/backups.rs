@@ -95,7 +95,7 @@ impl Selection {
                 document["verified_ms"] = json!(verified_ms(backup));
                 document
             };
-            output::json(&backups.iter().map(document).collect());
+            output::json_list(backups.iter().map(document));
             return Ok(());
         }
         // Scripts count on the columns of `-o simple`.

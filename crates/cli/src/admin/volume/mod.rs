@@ -293,7 +293,7 @@ async fn list(client: &Client, output: Output, rows: &[Row<'_>]) {
                 "backed_up_ms": row.backed_up_ms(),
             })
         };
-        return output::json(&rows.iter().map(one).collect());
+        return output::json_list(rows.iter().map(one));
     }
     let title = titles(client, output).await;
     let one = |row: &Row<'_>| {
