@@ -1,22 +1,14 @@
 //! Output formats: tables, JSON documents and rows for scripts.
 
-use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::sync::OnceLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 pub(crate) use cairn_jobs::progress::one_line;
-use cairn_model::ids::{ClusterId, NodeId};
-use cairn_model::proto::v1::MemberStatus;
-use cairn_model::proto::v1::{Member, MemberRole, StatusReply};
-use cairn_model::rules::format;
-use cairn_model::rules::member::is_server;
 use clap::ValueEnum;
 use serde::Serialize;
 use serde_json::{Value, json};
-
-use crate::units::bytes_text;
 
 /// The format of the output.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -142,160 +134,17 @@ pub fn simple(row: &[impl AsRef<[u8]>]) {
     say!("{}", row.iter().map(|one| cell(one)).collect::<Vec<_>>().join("\t"));
 }
 
-fn role_name(role: MemberRole) -> &'static str {
-    match role {
-        MemberRole::Voter => "voter",
-        MemberRole::Learner => "learner",
-        MemberRole::Removed => "removed",
-        MemberRole::Worker => "worker",
-        MemberRole::Expected => "expected",
-        MemberRole::Unspecified => "unknown",
-    }
+/// The result of a command that has nothing more to report.
+#[derive(Serialize)]
+pub(crate) struct Done {
+    done: bool,
 }
 
-/// For each member: whether it is serving, and its own status; `None` if it did not answer.
-pub type Each = BTreeMap<NodeId, Option<(bool, StatusReply)>>;
+pub(crate) const DONE: Done = Done { done: true };
 
-fn health_name(member: &Member, is_revoked: bool, answer: Option<&(bool, StatusReply)>) -> &'static str {
-    match answer {
-        _ if matches!(member.role(), MemberRole::Removed | MemberRole::Expected) => "-",
-        _ if is_revoked => "revoked",
-        Some((true, _)) => "serving",
-        Some((false, _)) => "not serving",
-        None => "no answer",
-    }
-}
-
-/// The status of a cluster as one document.
-pub fn status_json(status: &StatusReply, each: &Each, troubles: &[String]) -> Value {
-    let members = status.members.iter().filter_map(|row| {
-        let member = row.member.as_ref()?;
-        let answer = each.get(&NodeId(member.id)).and_then(Option::as_ref);
-        let own = answer.map(|(_, own)| own);
-        Some(json!({
-            "id": member.id,
-            "address": member.address,
-            "role": role_name(member.role()),
-            "standby": member.standby,
-            "leader": member.id == status.leader,
-            "matched_index": row.matched_index,
-            "newest_format": own.and_then(newest_format),
-            "health": health_name(member, row.is_revoked, answer),
-            "short_of_space": own.and_then(|own| own.short_of_space),
-            "applied_index": own.filter(|_| is_server(member)).map(|own| own.applied_index),
-            "version": own.map(|own| &own.version),
-        }))
-    });
-    let executors = status.executors.iter();
-    let executors =
-        executors.map(|it| json!({ "name": it.name, "version": it.version, "rows": it.rows, "bytes": it.bytes }));
-    json!({
-        "cluster_id": ClusterId(status.cluster_id).hex(),
-        "answered_by": status.id,
-        "role": status.role,
-        "leader": (status.leader != 0).then_some(status.leader),
-        "term": status.term,
-        "commit_index": status.commit_index,
-        "applied_index": status.applied_index,
-        "joint": status.joint,
-        "executors": executors.collect::<Vec<_>>(),
-        "keys_bytes": status.keys_bytes,
-        "keys_quota": quota_json(status),
-        "first_index": status.first_index,
-        "last_index": status.last_index,
-        "cluster_time_ms": status.cluster_time_ms,
-        "digest": format!("{:016x}", status.digest),
-        "version": status.version,
-        "format": status.format.max(format::FIRST),
-        "newest_format": newest_format(status),
-        "alarms": status.alarms_no_space + status.alarms_corrupt,
-        "troubles": troubles,
-        "members": members.collect::<Vec<_>>(),
-    })
-}
-
-/// The newest format that a member supports. Worker-only nodes, and versions that know only the first format, report
-/// none.
-fn newest_format(status: &StatusReply) -> Option<u32> {
-    Some(status.newest_format).filter(|format| *format > 0)
-}
-
-/// Prints the cluster's status as text; with `-o simple`, only the members' rows.
-pub fn status_table(output: Output, status: &StatusReply, each: &Each, troubles: &[String]) {
-    if output == Output::Table {
-        print_cluster(status);
-        for it in &status.executors {
-            say!("executor {}: version {}, {} rows, {} bytes\n", it.name, it.version, it.rows, it.bytes);
-        }
-        for trouble in troubles {
-            say!("{trouble}\n");
-        }
-    }
-    let row = |row: &MemberStatus| {
-        let member = row.member.as_ref()?;
-        let answer = each.get(&NodeId(member.id)).and_then(Option::as_ref);
-        let own = |what: fn(&StatusReply) -> String| answer.map_or("-".into(), |(_, own)| what(own));
-        // A worker that keeps no state has no log.
-        let log = |what: fn(&StatusReply) -> String| if is_server(member) { own(what) } else { "-".into() };
-        Some(vec![
-            member.id.to_string(),
-            member.address.clone(),
-            if member.standby && member.role() != MemberRole::Removed {
-                format!("{}, stands by", role_name(member.role()))
-            } else {
-                role_name(member.role()).into()
-            },
-            if member.id == status.leader { "yes".into() } else { String::new() },
-            match answer {
-                Some((true, own)) if own.short_of_space.is_some() && output == Output::Table => "short of space".into(),
-                answer => health_name(member, row.is_revoked, answer).to_owned(),
-            },
-            log(|own| own.last_index.to_string()),
-            log(|own| own.applied_index.to_string()),
-            own(|own| own.version.clone()),
-        ])
-    };
-    // The table hides removed members. Other formats keep them, because scripts may rely on them.
-    let is_shown = |row: &&MemberStatus| {
-        output != Output::Table || row.member.as_ref().is_none_or(|member| member.role() != MemberRole::Removed)
-    };
-    let rows: Vec<_> = status.members.iter().filter(is_shown).filter_map(row).collect();
-    table(output, &["ID", "ADDRESS", "ROLE", "LEADER", "HEALTH", "LOG", "APPLIED", "VERSION"], &rows);
-}
-
-fn print_cluster(status: &StatusReply) {
-    let leader = if status.leader == 0 { "none known".into() } else { format!("member {}", status.leader) };
-    // A version that knows only the first format reports 0.
-    let (term, format) = (status.term, status.format.max(format::FIRST));
-    say!("cluster {}  leader {leader}  term {term}  format {format}", ClusterId(status.cluster_id).hex());
-    say!(
-        "answered by member {} ({})  committed {}  applied {}  log {}..={}",
-        status.id,
-        status.role,
-        status.commit_index,
-        status.applied_index,
-        status.first_index,
-        status.last_index
-    );
-    say!("{}\n", keys(status));
-    if status.joint {
-        say!("a change of members is under way: majorities of the members before and after it are needed");
-    }
-}
-
-/// The quota for keys in bytes, or null if there is no limit.
-pub fn quota_json(status: &StatusReply) -> Value {
-    json!((status.keys_quota < u64::MAX).then_some(status.keys_quota))
-}
-
-/// Describes the size of the keys and their quota.
-pub fn keys(status: &StatusReply) -> String {
-    let most = match status.keys_quota {
-        u64::MAX => "no bound".into(),
-        quota => format!("at most {}", bytes_text(quota)),
-    };
-    let unit = if status.keys_bytes < 1_024 { " bytes" } else { "" };
-    format!("keys and their history take {}{unit} ({most})", bytes_text(status.keys_bytes))
+/// `None` for an empty text, which a view prints as `null`.
+pub(crate) fn non_empty(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
 }
 
 /// Encodes bytes as JSON: a string if they are UTF-8, otherwise `{"base64": …}`.

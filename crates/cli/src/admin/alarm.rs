@@ -2,8 +2,9 @@
 
 use cairn_model::proto::etcdserverpb::{AlarmMember, AlarmType};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde::Serialize;
 
+use super::status::{keys, keys_quota};
 use crate::{Connection, Failure, Output, output};
 
 /// The commands for alarms.
@@ -24,8 +25,25 @@ fn what(alarm: &AlarmMember) -> &'static str {
     }
 }
 
-fn as_json(alarm: &AlarmMember) -> Value {
-    json!({ "member": alarm.member_id, "alarm": alarm.alarm().as_str_name() })
+#[derive(Serialize)]
+struct AlarmsView {
+    keys_bytes: u64,
+    keys_quota: Option<u64>,
+    #[serde(flatten)]
+    list: AlarmList,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum AlarmList {
+    Alarms(Vec<AlarmView>),
+    Disarmed(Vec<AlarmView>),
+}
+
+#[derive(Serialize)]
+struct AlarmView {
+    member: u64,
+    alarm: &'static str,
 }
 
 impl Alarm {
@@ -48,17 +66,18 @@ impl Alarm {
             tell!("the keys still exceed their quota: the next put will raise the alarm again");
         }
         match connection.output {
-            Output::Json => output::json(&json!({
-                "keys_bytes": status.keys_bytes,
-                "keys_quota": output::quota_json(&status),
-                (if disarms { "disarmed" } else { "alarms" }): alarms.iter().map(as_json).collect::<Vec<_>>(),
-            })),
+            Output::Json => {
+                let view = |it: &AlarmMember| AlarmView { member: it.member_id, alarm: it.alarm().as_str_name() };
+                let views = alarms.iter().map(view).collect();
+                let list = if disarms { AlarmList::Disarmed(views) } else { AlarmList::Alarms(views) };
+                output::json(&AlarmsView { keys_bytes: status.keys_bytes, keys_quota: keys_quota(&status), list });
+            }
             Output::Simple => {
                 let row = |alarm: &AlarmMember| [alarm.member_id.to_string(), alarm.alarm().as_str_name().to_owned()];
                 alarms.iter().for_each(|alarm| output::simple(&row(alarm)));
             }
             Output::Table => {
-                say!("{}", output::keys(&status));
+                say!("{}", keys(&status));
                 if alarms.is_empty() {
                     say!("no alarm is raised");
                 }

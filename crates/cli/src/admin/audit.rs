@@ -5,7 +5,7 @@ use std::time::Duration;
 use cairn_model::limits::AUDIT_PAGE_MAX;
 use cairn_model::proto::v1::{AuditRecord, ListAudit};
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::units::{time_text, whole};
 use crate::{Connection, Failure, Output, output};
@@ -51,7 +51,7 @@ impl AuditCommand {
         }
         match connection.output {
             _ if self.follow => {}
-            Output::Json => output::json_list(records.iter().map(document)),
+            Output::Json => output::json_list(records.iter().map(RecordView::new)),
             output => {
                 let rows: Vec<_> = records.iter().map(row).collect();
                 output::table(output, &["NUMBER", "TIME", "WHO", "ACTION", "TARGET", "DETAIL"], &rows);
@@ -63,14 +63,26 @@ impl AuditCommand {
 
 fn print_line(output: Output, record: &AuditRecord) {
     match output {
-        Output::Json => output::json_line(&document(record)),
+        Output::Json => output::json_line(&RecordView::new(record)),
         Output::Table => say!("{}", row(record).join("  ")),
         Output::Simple => output::simple(&row(record)),
     }
 }
 
-fn document(AuditRecord { number, at_ms, user, action, target, detail }: &AuditRecord) -> Value {
-    json!({ "number": number, "at_ms": at_ms, "user": user, "action": action, "target": target, "detail": detail })
+#[derive(Serialize)]
+struct RecordView<'a> {
+    number: u64,
+    at_ms: u64,
+    user: &'a str,
+    action: &'a str,
+    target: &'a str,
+    detail: &'a str,
+}
+
+impl<'a> RecordView<'a> {
+    fn new(AuditRecord { number, at_ms, user, action, target, detail }: &'a AuditRecord) -> Self {
+        Self { number: *number, at_ms: *at_ms, user, action, target, detail }
+    }
 }
 
 /// Control characters are escaped, so that a recorded command cannot forge or hide a line.

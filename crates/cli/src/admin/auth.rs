@@ -15,7 +15,7 @@ use cairn_model::rules::kv::prefix_end;
 use cairn_sdk::client::{ClientError, with_prefix};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::output::printable;
 use crate::{Connection, Failure, Output, output};
@@ -206,12 +206,39 @@ fn keys(permission: &Permission) -> String {
     }
 }
 
-fn permission_json(permission: &Permission) -> Value {
-    json!({
-        "access": access(permission),
-        "key": printable(&permission.key),
-        "range_end": printable(&permission.range_end),
-    })
+#[derive(Serialize)]
+struct StatusView {
+    enabled: bool,
+    revision: u64,
+}
+
+#[derive(Serialize)]
+struct UserView<'a> {
+    user: &'a str,
+    roles: &'a [String],
+}
+
+#[derive(Serialize)]
+struct RoleView<'a> {
+    role: &'a str,
+    permissions: Vec<PermissionView>,
+}
+
+#[derive(Serialize)]
+struct PermissionView {
+    access: &'static str,
+    key: String,
+    range_end: String,
+}
+
+impl PermissionView {
+    fn new(permission: &Permission) -> Self {
+        Self {
+            access: access(permission),
+            key: printable(&permission.key),
+            range_end: printable(&permission.range_end),
+        }
+    }
 }
 
 /// Reads a new password from the terminal or standard input.
@@ -231,7 +258,7 @@ impl Auth {
                 let status = client.auth_status().await?;
                 match connection.output {
                     Output::Json => {
-                        output::json(&json!({ "enabled": status.enabled, "revision": status.auth_revision }));
+                        output::json(&StatusView { enabled: status.enabled, revision: status.auth_revision });
                     }
                     Output::Simple => {
                         output::simple(&[status.enabled.to_string(), status.auth_revision.to_string()]);
@@ -244,7 +271,7 @@ impl Auth {
             Self::Whoami => {
                 let caller = client.who_am_i().await?;
                 let (user, roles) = (&caller.user, caller.roles.join(","));
-                let document = json!({ "user": user, "roles": caller.roles });
+                let document = UserView { user, roles: &caller.roles };
                 let listed = if roles.is_empty() { "none" } else { &roles };
                 output::told(connection.output, &document, &[user, &roles], format_args!("{user}; roles: {listed}"));
                 return Ok(());
@@ -254,7 +281,7 @@ impl Auth {
             Self::User { command: User::Get(Named { name }) } => {
                 let roles = client.roles_of(name).await.map_err(|error| self.about(error))?;
                 match connection.output {
-                    Output::Json => output::json(&json!({ "user": name, "roles": roles })),
+                    Output::Json => output::json(&UserView { user: name, roles: &roles }),
                     _ => return names(connection, "role", &roles),
                 }
                 return Ok(());
@@ -263,8 +290,8 @@ impl Auth {
                 let permissions = client.permissions_of(name).await.map_err(|error| self.about(error))?;
                 match connection.output {
                     Output::Json => {
-                        let permissions: Vec<Value> = permissions.iter().map(permission_json).collect();
-                        output::json(&json!({ "role": name, "permissions": permissions }));
+                        let permissions = permissions.iter().map(PermissionView::new).collect();
+                        output::json(&RoleView { role: name, permissions });
                     }
                     Output::Simple => permissions.iter().for_each(|permission| {
                         output::simple(&[access(permission).as_bytes(), &permission.key, &permission.range_end]);
@@ -284,7 +311,7 @@ impl Auth {
         };
         client.change_auth(change).await.map_err(|error| self.about(error))?;
         match connection.output {
-            Output::Json => output::json(&json!({ "done": true })),
+            Output::Json => output::json(&output::DONE),
             _ => say!("done"),
         }
         if let Self::Role { command: Role::Delete(Named { name }) } = self {
@@ -338,7 +365,7 @@ impl Auth {
 
 fn names(connection: &Connection, what: &str, names: &[String]) -> Result<(), Failure> {
     match connection.output {
-        Output::Json => output::json(&json!(names)),
+        Output::Json => output::json(&names),
         Output::Table if names.is_empty() => say!("no {what}"),
         _ => names.iter().for_each(|name| say!("{name}")),
     }

@@ -9,7 +9,7 @@ use cairn_model::rules::member::is_server;
 use cairn_model::rules::task;
 use cairn_sdk::client::Client;
 use clap::Subcommand;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::units::bytes_text;
 use crate::{Connection, Failure, Output, output};
@@ -75,6 +75,22 @@ pub enum Cluster {
     },
 }
 
+#[derive(Serialize)]
+struct Added<'a> {
+    id: u64,
+    address: &'a str,
+}
+
+#[derive(Serialize)]
+struct Promoted {
+    promoted: u64,
+}
+
+#[derive(Serialize)]
+struct Transferred {
+    leader: u64,
+}
+
 impl Cluster {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let client = connection.client()?;
@@ -82,7 +98,7 @@ impl Cluster {
             (Self::Status { check }, output) => return super::status::run(&client, *check, output).await,
             (Self::Add { address, standby }, output) => {
                 let id = client.expect_member(address, *standby).await?;
-                let document = json!({ "id": id.0, "address": address.as_str() });
+                let document = Added { id: id.0, address: address.as_str() };
                 // The leader is up; the first endpoint need not be.
                 let leads = |status: &StatusReply| {
                     let rows = status.members.iter().filter_map(|row| row.member.as_ref());
@@ -101,7 +117,7 @@ impl Cluster {
             (Self::Promote { id }, output) => {
                 let id = &id_of(&client, id).await?;
                 client.promote_member(*id).await?;
-                let document = json!({ "promoted": id.0 });
+                let document = Promoted { promoted: id.0 };
                 output::told(output, &document, &[id.to_string()], format_args!("member {id} votes"));
             }
             (Self::Remove { id }, output) => remove(&client, id_of(&client, id).await?, output).await?,
@@ -112,7 +128,7 @@ impl Cluster {
                         None => None,
                     })
                     .await?;
-                let document = json!({ "leader": leader.0 });
+                let document = Transferred { leader: leader.0 };
                 output::told(output, &document, &[leader.to_string()], format_args!("member {leader} leads"));
             }
             (Self::Repair { delete }, output) => return repair(&client, delete.as_ref(), output).await,
@@ -123,6 +139,12 @@ impl Cluster {
         }
         Ok(0)
     }
+}
+
+#[derive(Serialize)]
+struct Removed {
+    removed: u64,
+    stranded_volumes: Vec<String>,
 }
 
 pub(super) async fn remove(client: &Client, id: NodeId, output: Output) -> Result<(), Failure> {
@@ -144,9 +166,16 @@ pub(super) async fn remove(client: &Client, id: NodeId, output: Output) -> Resul
         tell!("if that machine is lost, restore their backups: cairn volume restore {owner}");
     }
     let volumes: Vec<_> = stranded.into_iter().map(|(_, volume)| volume).collect();
-    let document = json!({ "removed": id.0, "stranded_volumes": volumes });
+    let document = Removed { removed: id.0, stranded_volumes: volumes };
     output::told(output, &document, &[id.to_string()], format_args!("member {id} is removed"));
     Ok(())
+}
+
+#[derive(Serialize)]
+struct Defragmented {
+    member: u64,
+    bytes_before: u64,
+    bytes_after: u64,
 }
 
 /// Defragments the members' databases, one member at a time.
@@ -179,7 +208,7 @@ async fn defragment(client: &Client, ids: &[NodeId], output: Output) -> Result<(
             }
         };
         match output {
-            Output::Json => done.push(json!({ "member": id, "bytes_before": before, "bytes_after": after })),
+            Output::Json => done.push(Defragmented { member: id, bytes_before: before, bytes_after: after }),
             Output::Simple => output::simple(&[id, before, after].map(|number| number.to_string())),
             Output::Table => say!("member {id}: {} before, {} now", bytes_text(before), bytes_text(after)),
         }
@@ -193,6 +222,19 @@ async fn defragment(client: &Client, ids: &[NodeId], output: Output) -> Result<(
     Ok(())
 }
 
+#[derive(Serialize)]
+struct Repaired<'a> {
+    corrected: u64,
+    deleted: Option<String>,
+    damaged: Vec<DamageView<'a>>,
+}
+
+#[derive(Serialize)]
+struct DamageView<'a> {
+    subject: &'a str,
+    why: &'a str,
+}
+
 async fn repair(client: &Client, delete: Option<&Subject>, output: Output) -> Result<i32, Failure> {
     let request = v1::Repair { delete: delete.map(Subject::to_string).unwrap_or_default() };
     let reply::Kind::Repair(v1::RepairReply { corrected, damaged }) = client.execute(Kind::Repair(request)).await?
@@ -201,10 +243,8 @@ async fn repair(client: &Client, delete: Option<&Subject>, output: Output) -> Re
     };
     match output {
         Output::Json => {
-            let damaged: Vec<_> = damaged.iter().map(|it| json!({ "subject": it.subject, "why": it.why })).collect();
-            output::json(
-                &json!({ "corrected": corrected, "deleted": delete.map(Subject::to_string), "damaged": damaged }),
-            );
+            let damaged = damaged.iter().map(|it| DamageView { subject: &it.subject, why: &it.why }).collect();
+            output::json(&Repaired { corrected, deleted: delete.map(Subject::to_string), damaged });
         }
         Output::Simple => damaged.iter().for_each(|it| output::simple(&[&it.subject, &it.why])),
         Output::Table => {

@@ -10,7 +10,7 @@ use clap::Subcommand;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::future::join_all;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::{Connection, Failure, output};
 
@@ -29,19 +29,23 @@ pub enum Debug {
     },
 }
 
+#[derive(Serialize)]
+struct Bundled<'a> {
+    file: &'a str,
+    members: usize,
+    answered: usize,
+}
+
 impl Debug {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let Self::Bundle { file } = self;
         let client = connection.client()?;
         let status = client.status().await?;
         let (each, troubles) = super::status::probe(&client, &status).await;
-        let troubles = super::status::texts(&troubles);
+        let cluster = super::status::ClusterView::new(&status, &each, &troubles);
         let mut files = vec![
             ("client-version.txt".to_owned(), format!("cairn {}\n", env!("CARGO_PKG_VERSION"))),
-            (
-                "status.json".to_owned(),
-                format!("{}\n", output::json_text(&output::status_json(&status, &each, &troubles))),
-            ),
+            ("status.json".to_owned(), format!("{}\n", output::json_text(&cluster))),
         ];
         let members: Vec<_> =
             status.members.iter().filter_map(|row| row.member.as_ref()).filter(|member| is_server(member)).collect();
@@ -72,7 +76,7 @@ impl Debug {
         };
         write().context(|| format!("write {}", file.display()))?;
         let name = file.display().to_string();
-        let document = json!({ "file": name, "members": members.len(), "answered": answered });
+        let document = Bundled { file: &name, members: members.len(), answered };
         output::told(
             connection.output,
             &document,

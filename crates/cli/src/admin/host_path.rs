@@ -8,7 +8,7 @@ use cairn_model::proto::v1::{AllowPath, HostPath};
 use cairn_model::rules::{format, host_path, namespace};
 use cairn_sdk::client::Client;
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::worker_names::id_of;
 use crate::{Failure, Output, output, units};
@@ -33,8 +33,17 @@ pub(super) enum Access {
     Write,
 }
 
-pub(super) fn document(path: &HostPath) -> Value {
-    json!({ "path": path.path, "namespace": path.namespace, "read_only": path.is_read_only })
+#[derive(Serialize)]
+pub(super) struct PathView<'a> {
+    path: &'a str,
+    namespace: &'a str,
+    read_only: bool,
+}
+
+impl<'a> PathView<'a> {
+    pub(super) fn new(path: &'a HostPath) -> Self {
+        Self { path: &path.path, namespace: &path.namespace, read_only: path.is_read_only }
+    }
 }
 
 impl PathOfWorker {
@@ -58,7 +67,7 @@ impl PathOfWorker {
         let title = crate::worker_names::title(client, worker).await;
         let words =
             format!("containers of namespace {} may {verb} {} on worker {title}{rest}", path.namespace, path.path);
-        output::told(output, &document(&path), &[&path.path], format_args!("{words}"));
+        output::told(output, &PathView::new(&path), &[&path.path], format_args!("{words}"));
         if access != Access::None {
             warn(client, worker, &path).await?;
         }

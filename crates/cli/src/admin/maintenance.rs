@@ -8,7 +8,7 @@ use cairn_model::rules::member::is_server;
 use cairn_model::rules::repository::catalog::describe_missing;
 use cairn_sdk::client::Client;
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::units::time_text;
 use crate::{Connection, Failure, Output, output};
@@ -73,6 +73,12 @@ pub struct MaintainServers {
     new_repository: bool,
 }
 
+#[derive(Serialize)]
+struct Maintained {
+    member: u64,
+    verified_ms: Option<u64>,
+}
+
 impl MaintainServers {
     /// Has each server maintain the repository of its scheduled backups, one after the other.
     ///
@@ -99,7 +105,7 @@ impl MaintainServers {
         let mut documents = Vec::new();
         for (id, state) in done {
             match connection.output {
-                Output::Json => documents.push(json!({ "member": id, "verified_ms": state.verified_ms() })),
+                Output::Json => documents.push(Maintained { member: id, verified_ms: state.verified_ms() }),
                 Output::Simple => output::simple(&[id.to_string()]),
                 Output::Table => say!("member {id}: {}", verification_text(&state)),
             }

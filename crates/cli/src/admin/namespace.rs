@@ -8,7 +8,7 @@ use cairn_model::rules::namespace::{self, DEFAULT};
 use cairn_model::rules::task::NAMESPACES;
 use cairn_sdk::client::Client;
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::units::{bytes, bytes_text, cpu, whole};
 use crate::{Connection, Failure, Output, output, units};
@@ -202,7 +202,7 @@ impl NamespaceCommand {
                 let found =
                     found.ok_or_else(|| Failure::Refused(format!("there is no namespace {name} that you may view")))?;
                 match connection.output {
-                    Output::Json => output::json(&document(&found)),
+                    Output::Json => output::json(&NamespaceView::new(&found)),
                     output => list(output, &[found]),
                 }
                 return Ok(());
@@ -238,7 +238,7 @@ impl NamespaceCommand {
             .into());
         }
         client.change_access(change).await?;
-        output::told(connection.output, &json!({ "done": true }), &["done"], format_args!("done"));
+        output::told(connection.output, &output::DONE, &["done"], format_args!("done"));
         self.warn(&client).await;
         Ok(())
     }
@@ -279,37 +279,92 @@ fn permissions(grant: &NamespaceGrant) -> Vec<&'static str> {
     grant.permissions().map(NamespacePermission::name).collect()
 }
 
-fn document(status: &NamespaceStatus) -> Value {
-    let (row, used) = (status.namespace.clone().unwrap_or_default(), status.usage.unwrap_or_default());
-    let max = row.quota.unwrap_or_default();
-    let store = row.store_quota.unwrap_or_default();
-    let stored = status.store_usage;
-    let grant = |grant: &NamespaceGrant| json!({ "role": grant.role, "permissions": permissions(grant) });
-    json!({
-        "name": row.name,
-        "quota": {
-            "cpu_milli": max.cpu_milli,
-            "memory_bytes": max.memory_bytes,
-            "disk_bytes": max.disk_bytes,
-            "instances": max.instances,
-            "vms": max.vms, "jobs": store.jobs, "runs": store.runs,
-            "stored_bytes": store.stored_bytes, "blob_bytes": store.blob_bytes, "share_percent": store.share_percent,
-        },
-        "usage": {
-            "cpu_milli": used.cpu_milli,
-            "memory_bytes": used.memory_bytes,
-            "disk_bytes": used.disk_bytes,
-            "instances": used.instances,
-            "vms": used.vms,
-            "jobs": stored.map(|it| it.jobs), "runs": stored.map(|it| it.runs),
-            "stored_bytes": stored.map(|it| it.stored_bytes), "blob_bytes": stored.map(|it| it.blob_bytes),
-        },
-        "drivers": row.drivers,
-        "unix_users": row.users,
-        "priority_max": row.priority_max,
-        "uid": (row.name != DEFAULT).then(|| namespace::uid(&row.name)),
-        "grants": status.grants.iter().map(grant).collect::<Vec<_>>(),
-    })
+#[derive(Serialize)]
+struct NamespaceView<'a> {
+    name: String,
+    quota: QuotaView,
+    usage: UsageView,
+    drivers: Vec<String>,
+    unix_users: Vec<String>,
+    priority_max: u32,
+    uid: Option<u32>,
+    grants: Vec<GrantView<'a>>,
+}
+
+/// `None` means no limit.
+#[derive(Serialize)]
+struct QuotaView {
+    cpu_milli: Option<u64>,
+    memory_bytes: Option<u64>,
+    disk_bytes: Option<u64>,
+    instances: Option<u64>,
+    vms: Option<u64>,
+    jobs: Option<u64>,
+    runs: Option<u64>,
+    stored_bytes: Option<u64>,
+    blob_bytes: Option<u64>,
+    share_percent: Option<u64>,
+}
+
+/// The optional counts are `None` before format 8.
+#[derive(Serialize)]
+struct UsageView {
+    cpu_milli: u64,
+    memory_bytes: u64,
+    disk_bytes: u64,
+    instances: u64,
+    vms: u64,
+    jobs: Option<u64>,
+    runs: Option<u64>,
+    stored_bytes: Option<u64>,
+    blob_bytes: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct GrantView<'a> {
+    role: &'a str,
+    permissions: Vec<&'static str>,
+}
+
+impl<'a> NamespaceView<'a> {
+    fn new(status: &'a NamespaceStatus) -> Self {
+        let (row, used) = (status.namespace.clone().unwrap_or_default(), status.usage.unwrap_or_default());
+        let max = row.quota.unwrap_or_default();
+        let store = row.store_quota.unwrap_or_default();
+        let stored = status.store_usage;
+        let grants = status.grants.iter().map(|grant| GrantView { role: &grant.role, permissions: permissions(grant) });
+        Self {
+            uid: (row.name != DEFAULT).then(|| namespace::uid(&row.name)),
+            name: row.name,
+            quota: QuotaView {
+                cpu_milli: max.cpu_milli,
+                memory_bytes: max.memory_bytes,
+                disk_bytes: max.disk_bytes,
+                instances: max.instances,
+                vms: max.vms,
+                jobs: store.jobs,
+                runs: store.runs,
+                stored_bytes: store.stored_bytes,
+                blob_bytes: store.blob_bytes,
+                share_percent: store.share_percent,
+            },
+            usage: UsageView {
+                cpu_milli: used.cpu_milli,
+                memory_bytes: used.memory_bytes,
+                disk_bytes: used.disk_bytes,
+                instances: used.instances,
+                vms: used.vms,
+                jobs: stored.map(|it| it.jobs),
+                runs: stored.map(|it| it.runs),
+                stored_bytes: stored.map(|it| it.stored_bytes),
+                blob_bytes: stored.map(|it| it.blob_bytes),
+            },
+            drivers: row.drivers,
+            unix_users: row.users,
+            priority_max: row.priority_max,
+            grants: grants.collect(),
+        }
+    }
 }
 
 fn of(used: u64, max: Option<u64>, text: fn(u64) -> String) -> String {
@@ -362,7 +417,7 @@ fn row(status: &NamespaceStatus) -> Vec<String> {
 fn list(output: Output, all: &[NamespaceStatus]) {
     let head = ["NAME", "CPU", "MEMORY", "DISK", "INSTANCES", "VMS", "DRIVERS", "UNIX USERS", "ROLES"];
     match output {
-        Output::Json => output::json_list(all.iter().map(document)),
+        Output::Json => output::json_list(all.iter().map(NamespaceView::new)),
         Output::Table => {
             let priority = |status: &NamespaceStatus| status.namespace.as_ref().map_or(0, |it| it.priority_max);
             let rows: Vec<_> = all.iter().map(|it| [row(it), vec![priority(it).to_string()]].concat()).collect();

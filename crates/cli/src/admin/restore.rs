@@ -5,7 +5,7 @@ use std::time::Duration;
 use cairn_model::proto::v1::{GetRestoreReply, RestoreFinding, RestoreHold, TokenRow};
 use cairn_sdk::client::Client;
 use clap::Subcommand;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::units::time_text;
 use crate::{Connection, Failure, Output, output};
@@ -34,6 +34,12 @@ pub enum RestoreCommand {
     },
 }
 
+#[derive(Serialize)]
+struct Accepted<'a> {
+    name: &'a str,
+    accepted: bool,
+}
+
 impl RestoreCommand {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
@@ -42,7 +48,7 @@ impl RestoreCommand {
             Self::Release { force } => release(&client, *force, connection.output).await?,
             Self::Accept { name } => {
                 client.accept_volume(name).await?;
-                let document = json!({ "name": name, "accepted": true });
+                let document = Accepted { name, accepted: true };
                 output::told(
                     connection.output,
                     &document,
@@ -53,6 +59,11 @@ impl RestoreCommand {
         }
         Ok(())
     }
+}
+
+#[derive(Serialize)]
+struct Released {
+    released: bool,
 }
 
 async fn release(client: &Client, force: bool, output: Output) -> Result<(), Failure> {
@@ -75,12 +86,37 @@ async fn release(client: &Client, force: bool, output: Output) -> Result<(), Fai
     } else {
         "the cluster is not held"
     };
-    output::told(output, &json!({ "released": was_held }), &[was_held.to_string()], format_args!("{words}"));
+    output::told(output, &Released { released: was_held }, &[was_held.to_string()], format_args!("{words}"));
     Ok(())
 }
 
 fn line(RestoreFinding { kind, subject, text, .. }: &RestoreFinding) -> String {
     output::one_line(&format!("{subject} ({}): {text}", kind.replace('_', " ")))
+}
+
+#[derive(Serialize)]
+struct StatusView<'a> {
+    state: &'static str,
+    backup_ms: Option<u64>,
+    restored_ms: Option<u64>,
+    returned_workers: u64,
+    findings: Vec<FindingView<'a>>,
+    omitted: u64,
+    void_tokens: Vec<VoidToken<'a>>,
+}
+
+#[derive(Serialize)]
+struct FindingView<'a> {
+    kind: &'a str,
+    subject: &'a str,
+    text: &'a str,
+    needs_decision: bool,
+}
+
+#[derive(Serialize)]
+struct VoidToken<'a> {
+    name: &'a str,
+    role: &'a str,
 }
 
 fn print(status: &GetRestoreReply, output: Output) {
@@ -93,16 +129,21 @@ fn print(status: &GetRestoreReply, output: Output) {
         RestoreHold::None => "released",
     };
     if output == Output::Json {
-        let finding = |it: &RestoreFinding| json!({ "kind": it.kind, "subject": it.subject, "text": it.text, "needs_decision": it.needs_decision });
-        return output::json(&json!({
-            "state": state,
-            "backup_ms": record.as_ref().map(|record| record.backup_ms),
-            "restored_ms": record.as_ref().map(|record| record.restored_ms),
-            "returned_workers": returned_workers,
-            "findings": Vec::from_iter(findings.iter().map(finding)),
-            "omitted": omitted,
-            "void_tokens": Vec::from_iter(tokens.iter().map(|it| json!({ "name": it.name, "role": it.role }))),
-        }));
+        let findings = findings.iter().map(|it| FindingView {
+            kind: &it.kind,
+            subject: &it.subject,
+            text: &it.text,
+            needs_decision: it.needs_decision,
+        });
+        return output::json(&StatusView {
+            state,
+            backup_ms: record.as_ref().map(|record| record.backup_ms),
+            restored_ms: record.as_ref().map(|record| record.restored_ms),
+            returned_workers: *returned_workers,
+            findings: findings.collect(),
+            omitted: *omitted,
+            void_tokens: tokens.iter().map(|it| VoidToken { name: &it.name, role: &it.role }).collect(),
+        });
     }
     if output != Output::Table {
         return findings.iter().for_each(|it| output::simple(&[&it.kind, &it.subject, &it.text]));

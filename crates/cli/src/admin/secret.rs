@@ -12,7 +12,7 @@ use cairn_model::rules::namespace;
 use cairn_model::rules::secret::{check_qualified, check_value};
 use cairn_sdk::client::{Client, ClientError};
 use clap::Subcommand;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::units::time_text;
 use crate::{Connection, Failure, Output, output};
@@ -55,6 +55,11 @@ pub enum SecretCommand {
     Reseal,
 }
 
+#[derive(Serialize)]
+struct Deleted<'a> {
+    name: &'a str,
+}
+
 impl SecretCommand {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
@@ -74,7 +79,7 @@ impl SecretCommand {
             Self::Delete { name, force } => {
                 let name = client.qualified(name);
                 client.delete_secret(&name, *force).await?;
-                output::told(output, &json!({ "name": name }), &[&name], format_args!("secret {name} is deleted"));
+                output::told(output, &Deleted { name: &name }, &[&name], format_args!("secret {name} is deleted"));
                 Ok(())
             }
             Self::Reseal => reseal(&client.in_namespace(""), output).await,
@@ -82,17 +87,18 @@ impl SecretCommand {
     }
 }
 
+#[derive(Serialize)]
+struct Stored<'a> {
+    name: &'a str,
+    created: bool,
+}
+
 async fn set(client: &Client, name: &str, file: Option<&Path>, output: Output) -> Result<(), Failure> {
     check_qualified(name).map_err(Failure::usage)?;
     let client = &client.in_namespace(namespace::of(name));
     let existed = client.set_secret(name, read_value(name, file)?).await?;
     let done = if existed { "changed" } else { "created" };
-    output::told(
-        output,
-        &json!({ "name": name, "created": !existed }),
-        &[name],
-        format_args!("secret {name} is {done}"),
-    );
+    output::told(output, &Stored { name, created: !existed }, &[name], format_args!("secret {name} is {done}"));
     // The secret is set, whether or not the advice can be given.
     let _ = advise(client, name, existed).await;
     Ok(())
@@ -180,11 +186,21 @@ async fn all(client: &Client) -> Result<Vec<SecretRow>, Failure> {
     Ok(secrets)
 }
 
+#[derive(Serialize)]
+struct SecretView<'a> {
+    name: &'a str,
+    set_at_ms: u64,
+    sealing_key: &'a str,
+}
+
 fn list(secrets: &[SecretRow], output: Output) {
     if output == Output::Json {
-        let shown =
-            |it: &SecretRow| json!({ "name": it.name, "set_at_ms": it.set_at_ms, "sealing_key": it.sealing_key });
-        return output::json_list(secrets.iter().map(shown));
+        let views = secrets.iter().map(|it| SecretView {
+            name: &it.name,
+            set_at_ms: it.set_at_ms,
+            sealing_key: &it.sealing_key,
+        });
+        return output::json_list(views);
     }
     let row = |it: &SecretRow| vec![it.name.clone(), time_text(it.set_at_ms), it.sealing_key.clone()];
     output::table(output, &["NAME", "SET", "SEALING KEY"], &secrets.iter().map(row).collect::<Vec<_>>());
@@ -221,6 +237,12 @@ async fn newest_key(client: &Client) -> Result<String, Failure> {
     Ok(first.sealing_keys.last().cloned().unwrap_or_default())
 }
 
+#[derive(Serialize)]
+struct Resealed<'a> {
+    secrets: usize,
+    sealing_key: &'a str,
+}
+
 async fn reseal(client: &Client, output: Output) -> Result<(), Failure> {
     // Only root may list tokens. Any other caller would see some of the secrets, and take them for all.
     client.list_tokens().await?;
@@ -231,7 +253,7 @@ async fn reseal(client: &Client, output: Output) -> Result<(), Failure> {
             if round == 0 {
                 tell!("warning: there was nothing to reseal; a new key goes at the end of the servers' file");
             }
-            let document = json!({ "secrets": secrets.len(), "sealing_key": key });
+            let document = Resealed { secrets: secrets.len(), sealing_key: &key };
             let words =
                 format_args!("all secrets are sealed with {key}; keep the earlier keys for as long as their backups");
             output::told(output, &document, &[&key], words);

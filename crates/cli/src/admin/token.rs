@@ -8,7 +8,7 @@ use cairn_model::proto::v1::{CreateToken, ListTokensReply, TokenRow, WorkerCrede
 use cairn_model::rules::member::is_server;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::units::{span, time_text, whole};
 use crate::{Connection, Failure, Output, output};
@@ -68,6 +68,13 @@ pub enum TokenCommand {
     },
 }
 
+#[derive(Serialize)]
+struct Created<'a> {
+    #[serde(flatten)]
+    row: TokenView<'a>,
+    token: &'a str,
+}
+
 impl TokenCommand {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
@@ -82,8 +89,7 @@ impl TokenCommand {
                 };
                 let reply = client.change_access(Change::CreateToken(create)).await?;
                 let row = reply.token.unwrap_or_default();
-                let mut document = token_json(&row);
-                document["token"] = json!(reply.secret);
+                let document = Created { row: TokenView::new(&row), token: &reply.secret };
                 output::told(connection.output, &document, &[&reply.secret], format_args!("{}", reply.secret));
                 if connection.output == Output::Table {
                     tell!("created token {} {}; it expires: {}", row.id, purpose(&row), expiry(&row));
@@ -103,7 +109,7 @@ impl TokenCommand {
                 let found = client.list_tokens().await?.tokens.into_iter().find(|it| it.id == *id);
                 let found =
                     found.ok_or_else(|| Failure::Refused(format!("there is no token {id}; see: cairn token list")))?;
-                output::one(connection.output, &token_json(&found), &HEAD, &token_row(&found));
+                output::one(connection.output, &TokenView::new(&found), &HEAD, &token_row(&found));
             }
             Self::Revoke { id, worker } => {
                 let worker = crate::worker_names::optional_id(&client, worker).await?;
@@ -115,7 +121,7 @@ impl TokenCommand {
                     (None, id) => (Change::RevokeToken(id), format!("token {id}")),
                 };
                 client.change_access(change).await?;
-                output::told(connection.output, &json!({ "done": true }), &["done"], format_args!("{what} is revoked"));
+                output::told(connection.output, &output::DONE, &["done"], format_args!("{what} is revoked"));
             }
         }
         Ok(())
@@ -140,16 +146,29 @@ fn token_row(it: &TokenRow) -> Vec<String> {
     vec![it.id.to_string(), it.name.clone(), purpose(it), time_text(it.created_ms), expiry(it)]
 }
 
-fn token_json(TokenRow { id, name, role, created_ms, expires_ms, certifies }: &TokenRow) -> Value {
-    json!({
-        "id": id,
-        "name": name,
-        "kind": if role.is_empty() { "join" } else { "role" },
-        "role": (!role.is_empty()).then_some(role),
-        "certificate": certifies,
-        "created_ms": created_ms,
-        "expires_ms": (*expires_ms > 0).then_some(expires_ms),
-    })
+#[derive(Serialize)]
+struct TokenView<'a> {
+    id: u64,
+    name: &'a str,
+    kind: &'static str,
+    role: Option<&'a str>,
+    certificate: bool,
+    created_ms: u64,
+    expires_ms: Option<u64>,
+}
+
+impl<'a> TokenView<'a> {
+    fn new(row: &'a TokenRow) -> Self {
+        Self {
+            id: row.id,
+            name: &row.name,
+            kind: if row.role.is_empty() { "join" } else { "role" },
+            role: output::non_empty(&row.role),
+            certificate: row.certifies,
+            created_ms: row.created_ms,
+            expires_ms: (row.expires_ms > 0).then_some(row.expires_ms),
+        }
+    }
 }
 
 fn credential(worker: &WorkerCredential) -> &'static str {
@@ -160,15 +179,30 @@ fn credential(worker: &WorkerCredential) -> &'static str {
     }
 }
 
+#[derive(Serialize)]
+struct ListView<'a> {
+    tokens: Vec<TokenView<'a>>,
+    workers: Vec<CredentialView<'a>>,
+}
+
+#[derive(Serialize)]
+struct CredentialView<'a> {
+    id: u64,
+    address: &'a str,
+    credential: &'static str,
+    join_token: Option<u64>,
+}
+
 fn list(output: Output, ListTokensReply { tokens, workers }: &ListTokensReply) {
     if output == Output::Json {
-        let worker = |it: &WorkerCredential| {
-            let join_token = (it.token > 0).then_some(it.token);
-            json!({ "id": it.worker, "address": it.address, "credential": credential(it), "join_token": join_token })
-        };
-        let (tokens, workers): (Value, Value) =
-            (tokens.iter().map(token_json).collect(), workers.iter().map(worker).collect());
-        return output::json(&json!({ "tokens": tokens, "workers": workers }));
+        let workers = workers.iter().map(|it| CredentialView {
+            id: it.worker,
+            address: &it.address,
+            credential: credential(it),
+            join_token: (it.token > 0).then_some(it.token),
+        });
+        let tokens = tokens.iter().map(TokenView::new).collect();
+        return output::json(&ListView { tokens, workers: workers.collect() });
     }
 
     output::table(output, &HEAD, &tokens.iter().map(token_row).collect::<Vec<_>>());

@@ -1,18 +1,20 @@
 //! `cairn worker`.
 
+use std::collections::BTreeMap;
+
 use cairn_jobs::worker::WorkerName;
 pub(super) use cairn_jobs::worker::status_name;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{Counted, DeclareDead, FreeCachesReply, Member, Worker, WorkerStatus, reply};
+use cairn_model::proto::v1::{Counted, DeclareDead, FreeCachesReply, Member, Resources, Worker, WorkerStatus, reply};
 use cairn_model::rules::member::is_server;
 use cairn_model::rules::scheduling::{self, units_of};
 use cairn_model::rules::task;
 use cairn_sdk::client::Client;
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde::Serialize;
 
-use super::host_path::{self, Access, PathOfWorker};
+use super::host_path::{Access, PathOfWorker, PathView};
 use crate::progress::Stderr;
 use crate::units::bytes_text;
 use crate::worker_names::{Listed, all, find, id_of, title};
@@ -109,10 +111,17 @@ pub struct Drain {
 fn list(output: Output, workers: &[Listed]) {
     let columns = HEAD.len() - usize::from(workers.iter().all(|it| it.0.counted.is_empty()));
     match output {
-        Output::Json => output::json_list(workers.iter().map(worker_json)),
+        Output::Json => output::json_list(workers.iter().map(WorkerView::new)),
         Output::Simple => workers.iter().for_each(|it| output::simple(&worker_row(it))),
         Output::Table => output::table(output, &HEAD[..columns], &workers.iter().map(table_row).collect::<Vec<_>>()),
     }
+}
+
+#[derive(Serialize)]
+struct StatusView<'a> {
+    #[serde(flatten)]
+    worker: WorkerView<'a>,
+    tasks: &'a [&'a str],
 }
 
 async fn status(client: &Client, name: &WorkerName, output: Output) -> Result<(), Failure> {
@@ -120,8 +129,7 @@ async fn status(client: &Client, name: &WorkerName, output: Output) -> Result<()
     let tasks = crate::task::list(&client.in_namespace("")).await?;
     let tasks: Vec<&str> =
         tasks.iter().filter(|it| task::current(it).is_some_and(|it| it.worker == found.0.id)).map(task::name).collect();
-    let mut document = worker_json(&found);
-    document["tasks"] = json!(tasks);
+    let document = StatusView { worker: WorkerView::new(&found), tasks: &tasks };
     output::one(
         output,
         &document,
@@ -132,6 +140,12 @@ async fn status(client: &Client, name: &WorkerName, output: Output) -> Result<()
         say!("path {} is allowed for {}{}", it.path, it.namespace, if it.is_read_only { ", read-only" } else { "" });
     }
     Ok(())
+}
+
+#[derive(Serialize)]
+struct DeclaredDead {
+    id: u64,
+    ended_attempts: u64,
 }
 
 async fn declare_dead(client: &Client, id: NodeId, is_confirmed: bool, output: Output) -> Result<(), Failure> {
@@ -156,11 +170,18 @@ async fn declare_dead(client: &Client, id: NodeId, is_confirmed: bool, output: O
     let ended = reply.ended;
     output::told(
         output,
-        &json!({ "id": id.0, "ended_attempts": ended }),
+        &DeclaredDead { id: id.0, ended_attempts: ended },
         &[id.to_string(), ended.to_string()],
         format_args!("worker {worker} is declared dead; attempts ended: {ended}"),
     );
     Ok(())
+}
+
+#[derive(Serialize)]
+struct Pruned {
+    id: u64,
+    freed_bytes: u64,
+    recent_bytes: u64,
 }
 
 async fn prune(client: &Client, worker: Worker, output: Output) -> Result<(), Failure> {
@@ -173,7 +194,7 @@ async fn prune(client: &Client, worker: Worker, output: Output) -> Result<(), Fa
     if recent_bytes > 0 {
         words += &format!("; {} were used in the last five minutes, and stay", bytes_text(recent_bytes));
     }
-    let document = json!({ "id": id, "freed_bytes": freed_bytes, "recent_bytes": recent_bytes });
+    let document = Pruned { id, freed_bytes, recent_bytes };
     output::told(output, &document, &[id.to_string(), freed_bytes.to_string()], format_args!("{words}"));
     Ok(())
 }
@@ -203,6 +224,17 @@ fn is_suspect(worker: &Worker) -> bool {
     worker.is_suspect && worker.status() != WorkerStatus::Offline
 }
 
+#[derive(Serialize)]
+struct AuthorityView<'a> {
+    certificate: &'a str,
+}
+
+#[derive(Serialize)]
+struct StatusChanged {
+    id: u64,
+    status: &'static str,
+}
+
 impl WorkerCommand {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
@@ -221,7 +253,7 @@ impl WorkerCommand {
             Self::Ca => {
                 let pem = client.authorities().await?.workers;
                 match connection.output {
-                    Output::Json => output::json(&json!({ "certificate": pem })),
+                    Output::Json => output::json(&AuthorityView { certificate: &pem }),
                     Output::Table | Output::Simple => say!("{}", pem.trim_end()),
                 }
                 return Ok(());
@@ -258,7 +290,7 @@ impl WorkerCommand {
         if client.list_workers().await?.iter().any(|it| it.id == id.0 && it.status() == WorkerStatus::Offline) {
             tell!("worker {worker} is offline now; this takes effect when it is back");
         }
-        let document = json!({ "id": id.0, "status": status });
+        let document = StatusChanged { id: id.0, status };
         output::told(
             connection.output,
             &document,
@@ -293,25 +325,62 @@ fn counted_text(worker: &Worker) -> String {
     if worker.counted.is_empty() { "-".into() } else { worker.counted.iter().map(one).collect::<Vec<_>>().join(", ") }
 }
 
-fn worker_json((worker, member): &Listed) -> serde_json::Value {
-    let (has, used) = (worker.capacity.unwrap_or_default(), worker.used.unwrap_or_default());
-    let counted =
-        |it: &Counted| (it.name.clone(), json!({ "count": it.count, "taken": units_of(&worker.taken, &it.name) }));
-    json!({
-        "id": worker.id,
-        "name": cairn_jobs::worker::name(worker),
-        "address": member.as_ref().map(|member| &member.address),
-        "keeps_state": keeps_state(member.as_ref()),
-        "status": status_name(worker.status()),
-        "drained": worker.drain_wanted,
-        "disk_full": worker.is_disk_full,
-        "suspect": is_suspect(worker),
-        "epoch": worker.epoch,
-        "renewed_ms": worker.renewed_ms,
-        "features": worker.features,
-        "paths": Vec::from_iter(worker.host_paths.iter().map(host_path::document)),
-        "resources": worker.counted.iter().map(counted).collect::<serde_json::Map<_, _>>(),
-        "capacity": { "cpu_milli": has.cpu_milli, "memory_bytes": has.memory_bytes, "disk_bytes": has.disk_bytes },
-        "used": { "cpu_milli": used.cpu_milli, "memory_bytes": used.memory_bytes, "disk_bytes": used.disk_bytes },
-    })
+#[derive(Serialize)]
+struct WorkerView<'a> {
+    id: u64,
+    name: Option<&'a str>,
+    address: Option<&'a str>,
+    keeps_state: bool,
+    status: &'static str,
+    drained: bool,
+    disk_full: bool,
+    suspect: bool,
+    epoch: u64,
+    renewed_ms: u64,
+    features: &'a [String],
+    paths: Vec<PathView<'a>>,
+    resources: BTreeMap<&'a str, CountedView<'a>>,
+    capacity: ResourcesView,
+    used: ResourcesView,
+}
+
+#[derive(Serialize)]
+struct CountedView<'a> {
+    count: u32,
+    taken: &'a [u32],
+}
+
+#[derive(Serialize)]
+struct ResourcesView {
+    cpu_milli: u64,
+    memory_bytes: u64,
+    disk_bytes: u64,
+}
+
+impl<'a> WorkerView<'a> {
+    fn new((worker, member): &'a Listed) -> Self {
+        let resources = |resources: Option<Resources>| {
+            let Resources { cpu_milli, memory_bytes, disk_bytes } = resources.unwrap_or_default();
+            ResourcesView { cpu_milli, memory_bytes, disk_bytes }
+        };
+        let counted =
+            |it: &'a Counted| (&*it.name, CountedView { count: it.count, taken: units_of(&worker.taken, &it.name) });
+        Self {
+            id: worker.id,
+            name: cairn_jobs::worker::name(worker),
+            address: member.as_ref().map(|member| &*member.address),
+            keeps_state: keeps_state(member.as_ref()),
+            status: status_name(worker.status()),
+            drained: worker.drain_wanted,
+            disk_full: worker.is_disk_full,
+            suspect: is_suspect(worker),
+            epoch: worker.epoch,
+            renewed_ms: worker.renewed_ms,
+            features: &worker.features,
+            paths: worker.host_paths.iter().map(PathView::new).collect(),
+            resources: worker.counted.iter().map(counted).collect(),
+            capacity: resources(worker.capacity),
+            used: resources(worker.used),
+        }
+    }
 }

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_model::limits::METERED_WORKERS_MAX;
 use cairn_model::proto::v1::{MemberRole, OverviewReply, StatusReply, Worker, WorkerReading, WorkerStatus};
 use cairn_sdk::client::{Client, ClientError};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::Sort;
 use crate::Failure;
-use crate::admin::status;
+use crate::admin::status::ProblemsView;
 use crate::admin::worker::status_name;
 
 pub(super) struct Frame {
@@ -24,17 +24,51 @@ pub(super) struct Frame {
 }
 
 /// What a machine or an attempt uses. The CPU rate needs two readings.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, Serialize)]
 pub(super) struct Used {
     pub(super) cpu_milli: Option<u64>,
     pub(super) memory_bytes: Option<u64>,
 }
 
+#[derive(Serialize)]
 pub(super) struct TaskRow<'a> {
     pub(super) id: u64,
     pub(super) name: &'a str,
     pub(super) worker: u64,
     pub(super) used: Used,
+}
+
+/// A frame as JSON.
+#[derive(Serialize)]
+pub(super) struct FrameView<'a> {
+    #[serde(flatten)]
+    problems: ProblemsView<'a>,
+    counts: BTreeMap<&'a str, u64>,
+    callers: Vec<CallerView<'a>>,
+    workers: Vec<WorkerView>,
+    tasks: Vec<TaskRow<'a>>,
+}
+
+#[derive(Serialize)]
+struct CallerView<'a> {
+    name: &'a str,
+    load: f64,
+    waiting: u64,
+}
+
+#[derive(Serialize)]
+struct WorkerView {
+    id: u64,
+    status: &'static str,
+    capacity: ResourcesView,
+    reserved: ResourcesView,
+    used: Used,
+}
+
+#[derive(Serialize)]
+struct ResourcesView {
+    cpu_milli: u64,
+    memory_bytes: u64,
 }
 
 impl Frame {
@@ -90,27 +124,23 @@ impl Frame {
         cpu_ms.checked_sub(counter(before)?)?.saturating_mul(1_000).checked_div(now.at_ms.checked_sub(before.at_ms)?)
     }
 
-    pub(super) fn json(&self, sort: Sort) -> Value {
-        let used = |used: Used| json!({ "cpu_milli": used.cpu_milli, "memory_bytes": used.memory_bytes });
+    pub(super) fn view(&self, sort: Sort) -> FrameView<'_> {
         let worker = |it: &Worker| {
             let [capacity, reserved] = [it.capacity, it.used]
                 .map(Option::unwrap_or_default)
-                .map(|it| json!({ "cpu_milli": it.cpu_milli, "memory_bytes": it.memory_bytes }));
-            let (status, used) = (status_name(it.status()), used(self.used_by(it.id)));
-            json!({ "id": it.id, "status": status, "capacity": capacity, "reserved": reserved, "used": used })
+                .map(|it| ResourcesView { cpu_milli: it.cpu_milli, memory_bytes: it.memory_bytes });
+            WorkerView { id: it.id, status: status_name(it.status()), capacity, reserved, used: self.used_by(it.id) }
         };
-        let task =
-            |it: TaskRow<'_>| json!({ "id": it.id, "name": it.name, "worker": it.worker, "used": used(it.used) });
-        let mut document = status::problems_json(&self.overview);
-        document["counts"] = self.overview.tallies.iter().map(|tally| (&tally.subject, tally.count)).collect();
-        document["callers"] = self
-            .overview
-            .callers
-            .iter()
-            .map(|it| json!({ "name": it.name, "load": it.load, "waiting": it.waiting }))
-            .collect();
-        document["workers"] = self.workers.iter().map(worker).collect();
-        document["tasks"] = self.tasks(sort).into_iter().map(task).collect();
-        document
+        let OverviewReply { tallies, callers, .. } = &self.overview;
+        FrameView {
+            problems: ProblemsView::new(&self.overview),
+            counts: tallies.iter().map(|tally| (&*tally.subject, tally.count)).collect(),
+            callers: callers
+                .iter()
+                .map(|it| CallerView { name: &it.name, load: it.load, waiting: it.waiting })
+                .collect(),
+            workers: self.workers.iter().map(worker).collect(),
+            tasks: self.tasks(sort),
+        }
     }
 }

@@ -51,7 +51,7 @@ impl TopCommand {
         client.pause(FIRST_PERIOD).await;
         let frame = Frame::fetch(&client, Some(&first)).await?;
         match connection.output {
-            Output::Json => output::json(&frame.json(self.sort)),
+            Output::Json => output::json(&frame.view(self.sort)),
             Output::Simple => layout::task_rows(&frame, self.sort).iter().for_each(|row| output::simple(row)),
             Output::Table => layout::lines(&frame, self.sort, None).iter().for_each(|(_, line)| say!("{line}")),
         }

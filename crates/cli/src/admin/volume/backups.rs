@@ -10,7 +10,7 @@ use cairn_operate::volume::backups::{self, Listing, Next, Restored};
 use cairn_sdk::client::Client;
 use cairn_worker::repository::volume::Listed;
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::admin::maintenance::{Depth, verification_text};
 use crate::job::file::{self, Vars};
@@ -49,6 +49,14 @@ pub struct Restore {
     other: Option<String>,
 }
 
+#[derive(Serialize)]
+struct Maintained<'a> {
+    name: &'a str,
+    shares_read: usize,
+    shares: u32,
+    is_damaged: bool,
+}
+
 pub(super) async fn maintain(
     connection: &Connection,
     client: &Client,
@@ -66,9 +74,15 @@ pub(super) async fn maintain(
     } else {
         format!("the repository of {owner} is maintained; {shares} of {DATA_SHARES} shares of its data were read")
     };
-    let document = json!({ "name": owner, "shares_read": shares, "shares": DATA_SHARES, "is_damaged": is_damaged });
+    let document = Maintained { name: owner, shares_read: shares, shares: DATA_SHARES, is_damaged };
     output::told(connection.output, &document, &[owner, &shares.to_string()], format_args!("{words}"));
     Ok(())
+}
+
+#[derive(Serialize)]
+struct Stored<'a> {
+    name: &'a str,
+    backup: Option<&'a Listed>,
 }
 
 pub(super) async fn store(
@@ -79,9 +93,16 @@ pub(super) async fn store(
 ) -> Result<(), Failure> {
     let stored = backups::store(client, &Stderr, owner, accepts_repository).await?;
     let id = stored.as_ref().map_or("-", |it| &it.id);
-    let document = json!({ "name": owner, "backup": stored });
+    let document = Stored { name: owner, backup: stored.as_ref() };
     output::told(connection.output, &document, &[owner, id], format_args!("{owner} is backed up as {id}"));
     Ok(())
+}
+
+#[derive(Serialize)]
+struct BackupView<'a> {
+    #[serde(flatten)]
+    backup: &'a Listed,
+    verified_ms: Option<u64>,
 }
 
 impl Selection {
@@ -90,12 +111,7 @@ impl Selection {
         let Listing { backups, maintenance: state, .. } = backups::list(&client, &Stderr, request).await?;
         let verified_ms = |backup: &Listed| state.as_ref()?.verified_ms().filter(|time| *time >= backup.at_ms);
         if connection.output == Output::Json {
-            let document = |backup: &Listed| {
-                let mut document = json!(backup);
-                document["verified_ms"] = json!(verified_ms(backup));
-                document
-            };
-            output::json_list(backups.iter().map(document));
+            output::json_list(backups.iter().map(|backup| BackupView { backup, verified_ms: verified_ms(backup) }));
             return Ok(());
         }
         // Scripts count on the columns of `-o simple`.
@@ -132,6 +148,15 @@ impl Selection {
         request.owner = client.qualified(&self.name);
         Ok((client.in_namespace(namespace::of(&request.owner)), request))
     }
+}
+
+#[derive(Serialize)]
+struct RestoredView<'a> {
+    name: &'a str,
+    volume: &'a str,
+    home: u64,
+    backup: Option<Listed>,
+    replaced: Option<String>,
 }
 
 impl Restore {
@@ -171,8 +196,7 @@ impl Restore {
             );
         }
         let replaced = old.map(|old| old.name);
-        let document =
-            json!({ "name": owner, "volume": volume, "home": home, "backup": restored, "replaced": replaced });
+        let document = RestoredView { name: &owner, volume: &volume, home, backup: restored, replaced };
         output::told(connection.output, &document, &[&owner, &volume, &home.to_string()], format_args!("{words}"));
         Ok(())
     }

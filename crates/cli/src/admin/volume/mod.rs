@@ -13,7 +13,7 @@ use cairn_model::rules::namespace;
 use cairn_operate::volume::wait_for_health;
 use cairn_sdk::client::{Client, ClientError};
 use clap::Subcommand;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::progress::Stderr;
 use crate::units::bytes_text;
@@ -136,6 +136,27 @@ fn pending(row: &Row<'_>, title: Titles<'_>) -> Option<String> {
     cairn_operate::volume::orders::pending(volume, title).or_else(|| cairn_operate::drain::departure(volume))
 }
 
+/// The result of `volume export` and `vm export`.
+#[derive(Serialize)]
+pub(crate) struct Exported<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) file: &'a str,
+    pub(crate) bytes: u64,
+}
+
+/// The worker that has an instance's or a VM's volume after an import or a move.
+#[derive(Serialize)]
+pub(crate) struct HomeView<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) home: u64,
+}
+
+#[derive(Serialize)]
+struct Deleted<'a> {
+    name: &'a str,
+    deleted: bool,
+}
+
 impl VolumeCommand {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
@@ -190,7 +211,7 @@ impl VolumeCommand {
                     return Err(Failure::Refused(format!("{owner} is a VM; use: cairn vm export {owner} FILE")));
                 }
                 let (bytes, file) = (archive::export(&client, &owner, file).await?, file.display().to_string());
-                let document = json!({ "name": owner, "file": file, "bytes": bytes });
+                let document = Exported { name: &owner, file: &file, bytes };
                 let words = format_args!("the volume of {owner} is exported to {file}, with {bytes} bytes of data");
                 output::told(connection.output, &document, &[&owner, &file], words);
             }
@@ -206,17 +227,12 @@ impl VolumeCommand {
                 .await?;
                 let worker = crate::worker_names::title(&client, home).await;
                 let words = format_args!("{owner} has the imported volume, on worker {worker}");
-                output::told(
-                    connection.output,
-                    &json!({ "name": owner, "home": home }),
-                    &[&owner, &home.to_string()],
-                    words,
-                );
+                output::told(connection.output, &HomeView { name: &owner, home }, &[&owner, &home.to_string()], words);
             }
             Self::Delete { name, force } => {
                 let name = &find(&client, &all, name)?.name;
                 client.delete_volume(name, *force).await?;
-                let document = json!({ "name": name, "deleted": true });
+                let document = Deleted { name, deleted: true };
                 output::told(connection.output, &document, &[name], format_args!("volume {name} is deleted"));
             }
             Self::Adopt { name, worker } => {
@@ -228,6 +244,13 @@ impl VolumeCommand {
         }
         Ok(())
     }
+}
+
+#[derive(Serialize)]
+struct Decided<'a> {
+    name: &'a str,
+    worker: u64,
+    adopted: bool,
 }
 
 async fn decide(
@@ -246,7 +269,7 @@ async fn decide(
         true => format!("the copy of {name} on worker {title} is the current one"),
         false => format!("worker {title} will delete its copy of {name}"),
     };
-    let document = json!({ "name": name, "worker": worker.0, "adopted": adopts });
+    let document = Decided { name, worker: worker.0, adopted: adopts };
     output::told(connection.output, &document, &[name, &worker.to_string()], format_args!("{words}"));
     Ok(())
 }
@@ -274,26 +297,36 @@ fn find<'a>(client: &Client, all: &'a ListVolumesReply, name: &str) -> Result<&'
     }))
 }
 
+#[derive(Serialize)]
+struct CopyView<'a> {
+    name: &'a str,
+    vm: Option<String>,
+    instance: Option<String>,
+    worker: u64,
+    generation: Option<u64>,
+    state: &'static str,
+    used_bytes: Option<u64>,
+    pending: Option<String>,
+    backed_up_ms: Option<u64>,
+}
+
 async fn list(client: &Client, output: Output, rows: &[Row<'_>]) {
     let vm = |row: &Row<'_>| row.volume.filter(|volume| volume.place.is_none()).map(|volume| volume.job.clone());
     let instance = |row: &Row<'_>| row.volume.and_then(instance);
     let generation =
         |row: &Row<'_>| row.copy.map(|copy| copy.generation).or(row.volume.map(|volume| volume.generation));
     if output == Output::Json {
-        let one = |row: &Row<'_>| {
-            json!({
-                "name": row.name,
-                "vm": vm(row),
-                "instance": instance(row),
-                "worker": row.worker,
-                "generation": generation(row),
-                "state": row.state(),
-                "used_bytes": row.used_bytes(),
-                "pending": pending(row, &|id| id.to_string()),
-                "backed_up_ms": row.backed_up_ms(),
-            })
-        };
-        return output::json_list(rows.iter().map(one));
+        return output::json_list(rows.iter().map(|row| CopyView {
+            name: row.name,
+            vm: vm(row),
+            instance: instance(row),
+            worker: row.worker,
+            generation: generation(row),
+            state: row.state(),
+            used_bytes: row.used_bytes(),
+            pending: pending(row, &|id| id.to_string()),
+            backed_up_ms: row.backed_up_ms(),
+        }));
     }
     let title = titles(client, output).await;
     let one = |row: &Row<'_>| {
