@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 pub(crate) use cairn_jobs::progress::one_line;
 use clap::ValueEnum;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 /// The format of the output.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -147,11 +147,20 @@ pub(crate) fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }
 
-/// Encodes bytes as JSON: a string if they are UTF-8, otherwise `{"base64": …}`.
-pub fn bytes_json(bytes: &[u8]) -> Value {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => json!(text),
-        Err(_) => json!({ "base64": STANDARD.encode(bytes) }),
+/// Bytes as JSON: a string if they are UTF-8, otherwise `{"base64": …}`.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub(crate) enum BytesView<'a> {
+    Text(&'a str),
+    Binary { base64: String },
+}
+
+impl<'a> BytesView<'a> {
+    pub(crate) fn new(bytes: &'a [u8]) -> Self {
+        match std::str::from_utf8(bytes) {
+            Ok(text) => Self::Text(text),
+            Err(_) => Self::Binary { base64: STANDARD.encode(bytes) },
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use cairn_model::time::Monotonic;
 use cairn_sdk::client::{Client, ClientError};
 use clap::{Args, ValueEnum};
 use futures_util::{TryStreamExt as _, stream};
-use serde_json::json;
+use serde::Serialize;
 
 use crate::units::whole;
 use crate::{Connection, Failure, Output, output};
@@ -58,6 +58,18 @@ struct Tally {
     latencies: Vec<Duration>,
     failures: u64,
     last_failure: Option<ClientError>,
+}
+
+#[derive(Serialize)]
+struct Report {
+    clients: u32,
+    per_second: f64,
+    p50_ms: f64,
+    p99_ms: f64,
+    max_ms: f64,
+    failures: u64,
+    disk_sync_p50_ms: f64,
+    p50_to_disk_sync: f64,
 }
 
 impl Load {
@@ -120,11 +132,16 @@ impl Load {
         let millis = |span: Duration| span.as_secs_f64() * 1_000.0;
         let ratio = p50.as_secs_f64() / sync.as_secs_f64();
         match as_what {
-            Output::Json => output::json(&json!({
-                "clients": self.clients, "per_second": rate, "p50_ms": millis(p50), "p99_ms": millis(p99),
-                "failures": tally.failures, "disk_sync_p50_ms": millis(sync), "p50_to_disk_sync": ratio,
-                "max_ms": millis(longest),
-            })),
+            Output::Json => output::json(&Report {
+                clients: self.clients,
+                per_second: rate,
+                p50_ms: millis(p50),
+                p99_ms: millis(p99),
+                max_ms: millis(longest),
+                failures: tally.failures,
+                disk_sync_p50_ms: millis(sync),
+                p50_to_disk_sync: ratio,
+            }),
             _ => {
                 let row = vec![
                     self.clients.to_string(),

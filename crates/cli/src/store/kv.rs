@@ -18,12 +18,12 @@ use cairn_sdk::client::{ClientError, revision, with_prefix};
 use cairn_sys::terminal::stdout;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::{Value, json};
+use serde::Serialize;
 
-use super::rows::{key_json, print};
+use super::rows::{KeyView, print};
 use super::txn::Txn;
 use super::watch::Watch;
-use crate::output::{bytes_json, printable};
+use crate::output::{BytesView, printable};
 use crate::{Connection, Failure, Output, output, units};
 
 /// An argument as bytes, which need not be UTF-8.
@@ -180,6 +180,24 @@ impl From<Sort> for SortTarget {
     }
 }
 
+#[derive(Serialize)]
+struct PutView<'a> {
+    revision: u64,
+    /// Absent without `--prev`, and `null` if the key is new.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous: Option<Option<KeyView<'a>>>,
+}
+
+#[derive(Serialize)]
+struct CountView {
+    count: i64,
+}
+
+#[derive(Serialize)]
+struct Compacted {
+    compacted: i64,
+}
+
 impl Kv {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let denied = ClientError::Rejected(AuthReject::Denied.into());
@@ -225,11 +243,8 @@ impl Kv {
                 let value_before = before.as_ref().map(|row| row.value.to_vec());
                 match connection.output {
                     Output::Json => {
-                        let mut document = json!({ "revision": now.0 });
-                        if *prev {
-                            document["previous"] = before.as_ref().map_or(Value::Null, key_json);
-                        }
-                        output::json(&document);
+                        let previous = prev.then(|| before.as_ref().map(KeyView::new));
+                        output::json(&PutView { revision: now.0, previous });
                     }
                     Output::Simple => {
                         let cells = [Some(now.to_string().into_bytes()), value_before].into_iter().flatten();
@@ -249,7 +264,7 @@ impl Kv {
                     ..RangeRequest::default()
                 };
                 match (client.range(range).await?.kvs.first(), connection.output) {
-                    (Some(row), Output::Json) => output::json(&key_json(row)),
+                    (Some(row), Output::Json) => output::json(&KeyView::new(row)),
                     (Some(row), Output::Simple) => output::simple(&[&row.value]),
                     (Some(row), Output::Table) => output::print(&[&row.value[..], b"\n"].concat()),
                     (None, _) => return Err(missing(key)),
@@ -283,7 +298,7 @@ impl Kv {
                 if *count {
                     let found = client.range(range).await?.count;
                     match as_json {
-                        true => output::json(&json!({ "count": found })),
+                        true => output::json(&CountView { count: found }),
                         false => say!("{found}"),
                     }
                     return Ok(());
@@ -305,7 +320,7 @@ impl Kv {
                     tell!("there are more keys than these {}; see --limit", rows.len());
                 }
                 if as_json {
-                    output::json_list(rows.iter().map(key_json));
+                    output::json_list(rows.iter().map(KeyView::new));
                 } else {
                     print(connection.output, rows);
                 }
@@ -338,7 +353,7 @@ impl Kv {
                     .await?;
                 output::told(
                     connection.output,
-                    &json!({ "compacted": revision }),
+                    &Compacted { compacted: *revision },
                     &[revision.to_string()],
                     format_args!("compacted up to revision {revision}"),
                 );
@@ -369,14 +384,18 @@ fn missing(key: &[u8]) -> Failure {
     Failure::Refused(format!("the key {:?} does not exist", printable(key)))
 }
 
+#[derive(Serialize)]
+struct Deleted<'a> {
+    deleted: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous: Option<Vec<KeyView<'a>>>,
+}
+
 fn deleted(key: &[u8], count: u64, before: Option<&[KeyValue]>, output: Output) -> Result<(), Failure> {
     match (output, count) {
         (Output::Json, _) => {
-            let mut document = json!({ "deleted": count });
-            if let Some(rows) = before {
-                document["previous"] = rows.iter().map(key_json).collect();
-            }
-            output::json(&document);
+            let previous = before.map(|rows| rows.iter().map(KeyView::new).collect());
+            output::json(&Deleted { deleted: count, previous });
         }
         (_, 0) => {}
         (Output::Simple, _) => say!("{count}"),
@@ -392,6 +411,21 @@ fn deleted(key: &[u8], count: u64, before: Option<&[KeyValue]>, output: Output) 
     Ok(())
 }
 
+#[derive(Serialize)]
+struct EventView<'a> {
+    #[serde(flatten)]
+    change: ChangeView<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous: Option<KeyView<'a>>,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+enum ChangeView<'a> {
+    Put(KeyView<'a>),
+    Delete { key: BytesView<'a>, revision: i64 },
+}
+
 /// Prints one watch event on its own line.
 fn print_event(event: &Event, output: Output) {
     let Some(row) = &event.kv else { return };
@@ -399,15 +433,11 @@ fn print_event(event: &Event, output: Output) {
     let before = event.prev_kv.as_ref();
     match output {
         Output::Json => {
-            let mut line = match gone {
-                true => json!({ "key": bytes_json(&row.key), "revision": row.mod_revision }),
-                false => key_json(row),
+            let change = match gone {
+                true => ChangeView::Delete { key: BytesView::new(&row.key), revision: row.mod_revision },
+                false => ChangeView::Put(KeyView::new(row)),
             };
-            line["type"] = json!(if gone { "delete" } else { "put" });
-            if let Some(before) = before {
-                line["previous"] = key_json(before);
-            }
-            output::json_line(&line);
+            output::json_line(&EventView { change, previous: before.map(KeyView::new) });
         }
         Output::Simple => {
             let kind = if gone { "delete" } else { "put" };

@@ -5,9 +5,9 @@ use std::time::Duration;
 use cairn_model::ids::LeaseId;
 use cairn_sdk::client::ClientError;
 use clap::Subcommand;
-use serde_json::json;
+use serde::Serialize;
 
-use crate::output::printable;
+use crate::output::{BytesView, printable};
 use crate::units::ttl;
 use crate::{Connection, Failure, Output, output};
 
@@ -60,6 +60,28 @@ pub enum Lease {
     List,
 }
 
+/// A lease that is granted or renewed, with its time to live in seconds.
+#[derive(Serialize)]
+struct Granted {
+    lease: String,
+    ttl: u64,
+}
+
+#[derive(Serialize)]
+struct Revoked {
+    lease: String,
+    revision: u64,
+}
+
+#[derive(Serialize)]
+struct StatusView<'a> {
+    lease: String,
+    left: i64,
+    ttl: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keys: Option<Vec<BytesView<'a>>>,
+}
+
 impl Lease {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
@@ -68,12 +90,12 @@ impl Lease {
             Self::Grant { ttl, id } => {
                 let (id, ttl) = client.grant_lease(*id, *ttl).await?;
                 let (name, seconds) = (id.to_string(), ttl.as_secs());
-                let document = json!({ "lease": name, "ttl": seconds });
+                let document = Granted { lease: name.clone(), ttl: seconds };
                 output::told(connection.output, &document, &[name], format_args!("lease {id} lasts {seconds} s"));
             }
             Self::Revoke { id } => {
                 let revision = client.revoke_lease(*id).await?;
-                let document = json!({ "lease": id.to_string(), "revision": revision.0 });
+                let document = Revoked { lease: id.to_string(), revision: revision.0 };
                 let row = [revision.to_string()];
                 output::told(connection.output, &document, &row, format_args!("lease {id} is revoked"));
             }
@@ -92,7 +114,7 @@ impl Lease {
                 let ttl = renewed?;
                 let seconds = ttl.as_secs();
                 match connection.output {
-                    Output::Json => output::json_line(&json!({ "lease": id.to_string(), "ttl": seconds })),
+                    Output::Json => output::json_line(&Granted { lease: id.to_string(), ttl: seconds }),
                     Output::Simple => output::simple(&[id.to_string(), seconds.to_string()]),
                     Output::Table => say!("lease {id} lasts {seconds} s from now"),
                 }
@@ -111,11 +133,8 @@ impl Lease {
                 let (left, ttl) = (lease.ttl, lease.granted_ttl);
                 match connection.output {
                     Output::Json => {
-                        let mut document = json!({ "lease": id.to_string(), "left": left, "ttl": ttl });
-                        if *keys {
-                            document["keys"] = lease.keys.iter().map(|key| output::bytes_json(key)).collect();
-                        }
-                        output::json(&document);
+                        let keys = keys.then(|| lease.keys.iter().map(|key| BytesView::new(key)).collect());
+                        output::json(&StatusView { lease: id.to_string(), left, ttl, keys });
                     }
                     Output::Simple => {
                         output::simple(&[id.to_string(), left.to_string(), ttl.to_string()]);

@@ -9,11 +9,11 @@ use cairn_sdk::client::{Client, HeldLease, Line, Turn};
 use cairn_sys::process::child::Child;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use serde_json::json;
+use serde::Serialize;
 
 use super::watch::Watch;
 use crate::failure::client_status;
-use crate::output::{bytes_json, printable};
+use crate::output::{BytesView, printable};
 use crate::units::ttl;
 use crate::{Connection, Failure, Output, output};
 
@@ -173,10 +173,17 @@ impl ElectCommand {
     }
 }
 
+#[derive(Serialize)]
+struct LeaderView<'a> {
+    key: BytesView<'a>,
+    leader: BytesView<'a>,
+    token: u64,
+}
+
 fn print_leader(key: &[u8], value: &[u8], token: u64, output: Output) {
     match output {
         Output::Json => {
-            output::json_line(&json!({ "key": bytes_json(key), "leader": bytes_json(value), "token": token }))
+            output::json_line(&LeaderView { key: BytesView::new(key), leader: BytesView::new(value), token })
         }
         Output::Simple => output::simple(&[token.to_string().as_bytes(), value, key]),
         Output::Table => say!("{} leads, token {token}", printable(value)),

@@ -2,9 +2,9 @@
 
 use cairn_model::ids::LeaseId;
 use cairn_model::proto::mvccpb::KeyValue;
-use serde_json::{Value, json};
+use serde::Serialize;
 
-use crate::output::bytes_json;
+use crate::output::BytesView;
 use crate::{Output, output};
 
 pub(super) fn print(output: Output, rows: &[KeyValue]) {
@@ -13,16 +13,26 @@ pub(super) fn print(output: Output, rows: &[KeyValue]) {
 }
 
 /// A key as a JSON object.
-pub(super) fn key_json(row: &KeyValue) -> Value {
-    let mut document = json!({
-        "key": bytes_json(&row.key),
-        "value": bytes_json(&row.value),
-        "revision": row.mod_revision,
-        "created": row.create_revision,
-        "version": row.version,
-    });
-    if row.lease != 0 {
-        document["lease"] = json!(LeaseId(row.lease).to_string());
+#[derive(Serialize)]
+pub(super) struct KeyView<'a> {
+    key: BytesView<'a>,
+    value: BytesView<'a>,
+    revision: i64,
+    created: i64,
+    version: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<String>,
+}
+
+impl<'a> KeyView<'a> {
+    pub(super) fn new(row: &'a KeyValue) -> Self {
+        Self {
+            key: BytesView::new(&row.key),
+            value: BytesView::new(&row.value),
+            revision: row.mod_revision,
+            created: row.create_revision,
+            version: row.version,
+            lease: (row.lease != 0).then(|| LeaseId(row.lease).to_string()),
+        }
     }
-    document
 }

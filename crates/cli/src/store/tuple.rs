@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use cairn_sdk::client::{Receipt, Tuple};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 
 use crate::units::{bytes_text, span, span_or_off};
 use crate::{Connection, Failure, Output, output};
@@ -118,6 +119,30 @@ fn array(text: &str) -> Result<Value, String> {
     }
 }
 
+#[derive(Serialize)]
+struct Written {
+    id: u64,
+}
+
+#[derive(Serialize)]
+struct AcknowledgedAndWritten {
+    done: bool,
+    id: u64,
+}
+
+#[derive(Serialize)]
+struct CountView {
+    count: u64,
+    held: u64,
+}
+
+#[derive(Serialize)]
+struct SpaceView {
+    name: String,
+    tuples: u64,
+    bytes: u64,
+}
+
 impl TupleCommand {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let (client, output) = (connection.client()?, connection.output);
@@ -127,7 +152,7 @@ impl TupleCommand {
             Ok::<_, Failure>(())
         };
         let done = |what: &str, held: &Held| {
-            output::told(output, &json!({ "done": true }), &["done"], format_args!("{} is {what}", held.receipt));
+            output::told(output, &output::DONE, &["done"], format_args!("{} is {what}", held.receipt));
         };
         match self {
             Self::Write { space, tuple, ttl } => {
@@ -135,7 +160,7 @@ impl TupleCommand {
                     Some(ttl) => client.tuples(space).write_expiring(tuple, *ttl).await?,
                     None => client.tuples(space).write(tuple).await?,
                 };
-                output::told(output, &json!({ "id": id }), &[id.to_string()], format_args!("{id}"));
+                output::told(output, &Written { id }, &[id.to_string()], format_args!("{id}"));
             }
             Self::Read { matching, wait } => {
                 found(client.tuples(&matching.space).read(&matching.pattern, *wait).await?, matching, false)?;
@@ -153,7 +178,12 @@ impl TupleCommand {
             Self::Ack { held: Held { space, receipt }, write: Some(tuple), to } => {
                 let id =
                     client.tuples(space).acknowledge_and_write(*receipt, to.as_ref().unwrap_or(space), tuple).await?;
-                output::told(output, &json!({ "done": true, "id": id }), &[id.to_string()], format_args!("{id}"));
+                output::told(
+                    output,
+                    &AcknowledgedAndWritten { done: true, id },
+                    &[id.to_string()],
+                    format_args!("{id}"),
+                );
             }
             Self::Ack { held: it, .. } => {
                 client.tuples(&it.space).acknowledge(it.receipt).await.map(|()| done("acknowledged", it))?
@@ -169,12 +199,7 @@ impl TupleCommand {
             }
             Self::Count(Matching { space, pattern }) => {
                 let (count, held) = client.tuples(space).counts(pattern).await?;
-                output::told(
-                    output,
-                    &json!({ "count": count, "held": held }),
-                    &[count.to_string()],
-                    format_args!("{count}"),
-                );
+                output::told(output, &CountView { count, held }, &[count.to_string()], format_args!("{count}"));
             }
             Self::Subscribe(Matching { space, pattern }) => {
                 let mut subscription = client.tuples(space).subscribe(pattern).await?;
@@ -184,7 +209,7 @@ impl TupleCommand {
             }
             Self::Spaces if output == Output::Json => {
                 let spaces = client.tuple_spaces().await?.into_iter();
-                output::json_list(spaces.map(|it| json!({ "name": it.name, "tuples": it.count, "bytes": it.bytes })));
+                output::json_list(spaces.map(|it| SpaceView { name: it.name, tuples: it.count, bytes: it.bytes }));
             }
             Self::Spaces => {
                 let bytes = |bytes: u64| if output == Output::Table { bytes_text(bytes) } else { bytes.to_string() };
@@ -197,14 +222,20 @@ impl TupleCommand {
     }
 }
 
+#[derive(Serialize)]
+struct TupleView<'a> {
+    id: u64,
+    fields: &'a Value,
+    deliveries: u64,
+    receipt: Option<String>,
+}
+
 /// One line. JSON has no raw tabs or newlines, so nothing is escaped again.
 fn print(output: Output, tuple: &Tuple, is_held: bool) {
-    let (fields, receipt) = (json!(tuple.fields), is_held.then(|| tuple.receipt().to_string()));
+    let (fields, receipt) = (Value::Array(tuple.fields.clone()), is_held.then(|| tuple.receipt().to_string()));
     match (output, receipt) {
         (Output::Json, receipt) => {
-            output::json_line(
-                &json!({ "id": tuple.id, "fields": fields, "deliveries": tuple.deliveries, "receipt": receipt }),
-            );
+            output::json_line(&TupleView { id: tuple.id, fields: &fields, deliveries: tuple.deliveries, receipt });
         }
         (_, Some(receipt)) => say!("{receipt}\t{fields}"),
         (_, None) => say!("{fields}"),

@@ -13,9 +13,9 @@ use cairn_model::proto::etcdserverpb::{
 };
 use cairn_sdk::client::{revision, with_prefix};
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser};
-use serde_json::{Value, json};
+use serde::Serialize;
 
-use super::rows::{key_json, print};
+use super::rows::{KeyView, print};
 use crate::parse::negatives_are_values;
 use crate::{Connection, Failure, Output, output};
 
@@ -82,11 +82,11 @@ impl Txn {
         let has_otherwise = !txn.failure.is_empty();
         let reply = connection.client()?.txn(txn).await?;
         match connection.output {
-            Output::Json => output::json(&json!({
-                "held": reply.succeeded,
-                "revision": revision(reply.header.as_ref()).0,
-                "answers": reply.responses.iter().filter_map(answer_json).collect::<Vec<_>>(),
-            })),
+            Output::Json => output::json(&TxnView {
+                held: reply.succeeded,
+                revision: revision(reply.header.as_ref()).0,
+                answers: reply.responses.iter().filter_map(AnswerView::new).collect(),
+            }),
             Output::Simple => {
                 say!("{}", reply.succeeded);
                 (1..).zip(&reply.responses).for_each(|(number, answer)| simple_answer(number, answer));
@@ -200,13 +200,30 @@ fn operation(line: &str) -> Result<RequestOp, String> {
     })
 }
 
-fn answer_json(answer: &ResponseOp) -> Option<Value> {
-    Some(match answer.response.as_ref()? {
-        Response::ResponseRange(range) => json!({ "get": range.kvs.iter().map(key_json).collect::<Vec<_>>() }),
-        Response::ResponsePut(put) => json!({ "put": { "revision": revision(put.header.as_ref()).0 } }),
-        Response::ResponseDeleteRange(delete) => json!({ "deleted": delete.deleted }),
-        Response::ResponseTxn(_) => return None,
-    })
+#[derive(Serialize)]
+struct TxnView<'a> {
+    held: bool,
+    revision: u64,
+    answers: Vec<AnswerView<'a>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum AnswerView<'a> {
+    Get(Vec<KeyView<'a>>),
+    Put { revision: u64 },
+    Deleted(i64),
+}
+
+impl<'a> AnswerView<'a> {
+    fn new(answer: &'a ResponseOp) -> Option<Self> {
+        Some(match answer.response.as_ref()? {
+            Response::ResponseRange(range) => Self::Get(range.kvs.iter().map(KeyView::new).collect()),
+            Response::ResponsePut(put) => Self::Put { revision: revision(put.header.as_ref()).0 },
+            Response::ResponseDeleteRange(delete) => Self::Deleted(delete.deleted),
+            Response::ResponseTxn(_) => return None,
+        })
+    }
 }
 
 fn print_answer(answer: &ResponseOp) {

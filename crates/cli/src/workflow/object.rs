@@ -1,5 +1,6 @@
 //! `cairn object`.
 
+use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::time::Duration;
 
@@ -8,8 +9,10 @@ use cairn_model::proto::v1::{Browse, CallOutcome, GetObjectReply, InvocationRow,
 use cairn_model::rules::workflow::check_value;
 use cairn_sdk::client::{Client, ClientError, HandlerCall};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 
+use crate::output::BytesView;
 use crate::units::span;
 use crate::{Connection, Failure, Output, output};
 
@@ -119,19 +122,38 @@ impl Call {
 }
 
 /// A value as JSON if it is that; SDKs may store any bytes.
-fn value_json(value: &[u8]) -> Value {
-    serde_json::from_slice(value)
-        .unwrap_or_else(|_| if value.is_empty() { Value::Null } else { output::bytes_json(value) })
+#[derive(Serialize)]
+#[serde(untagged)]
+enum ValueView<'a> {
+    Json(Value),
+    Empty,
+    Bytes(BytesView<'a>),
+}
+
+impl<'a> ValueView<'a> {
+    fn new(value: &'a [u8]) -> Self {
+        match serde_json::from_slice(value) {
+            Ok(json) => Self::Json(json),
+            Err(_) if value.is_empty() => Self::Empty,
+            Err(_) => Self::Bytes(BytesView::new(value)),
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct ObjectView<'a> {
+    state: BTreeMap<&'a str, ValueView<'a>>,
+    promises: &'a [String],
+    queue: &'a [String],
+    queued: u64,
 }
 
 fn show(output: Output, service: &str, found: &GetObjectReply) {
     let state = found.state.iter().map(|it| (&it.name, it.value.as_deref().unwrap_or_default()));
     let runs: Vec<_> = found.queue.iter().map(|id| format!("{service}/{id}")).collect();
     if output == Output::Json {
-        let state: Value = state.map(|(name, value)| (name.clone(), value_json(value))).collect();
-        return output::json(
-            &json!({ "state": state, "promises": found.promises, "queue": runs, "queued": found.queued }),
-        );
+        let state = state.map(|(name, value)| (name.as_str(), ValueView::new(value))).collect();
+        return output::json(&ObjectView { state, promises: &found.promises, queue: &runs, queued: found.queued });
     }
     output::table(
         output,
@@ -156,6 +178,14 @@ fn read_value() -> Result<Vec<u8>, Failure> {
     }
 }
 
+#[derive(Serialize)]
+struct ListedView<'a> {
+    service: &'a str,
+    key: &'a str,
+    values: u64,
+    bytes: u64,
+}
+
 async fn list(output: Output, client: &Client, name: String) -> Result<(), ClientError> {
     let mut asked = Browse { table: Some(browse::Table::Objects(name.clone())), rows: u32::MAX, ..Browse::default() };
     let mut all = Vec::new();
@@ -171,9 +201,8 @@ async fn list(output: Output, client: &Client, name: String) -> Result<(), Clien
         tell!("warning: no object that you may read has the name {name:?}");
     }
     if output == Output::Json {
-        let documents = all
-            .iter()
-            .map(|it| json!({ "service": it.service, "key": it.key, "values": it.entries, "bytes": it.bytes }));
+        let documents =
+            all.iter().map(|it| ListedView { service: &it.service, key: &it.key, values: it.entries, bytes: it.bytes });
         output::json_list(documents);
     } else {
         let rows = all
@@ -211,11 +240,29 @@ fn result(output: Output, id: &str, outcome: CallOutcome) -> Result<(), Failure>
         return Err(Failure::Refused(format!("{id} has failed with {}: {why}", outcome.code)));
     }
     match outcome.value.unwrap_or_default() {
-        value if output == Output::Json => output::json(&value_json(&value)),
+        value if output == Output::Json => output::json(&ValueView::new(&value)),
         value if value.is_empty() => {}
         value => say!("{}", output::printable(&value)),
     }
     Ok(())
+}
+
+#[derive(Serialize)]
+struct ValueSet<'a> {
+    service: &'a str,
+    key: &'a str,
+    name: &'a str,
+}
+
+#[derive(Serialize)]
+struct Sent<'a> {
+    id: &'a str,
+    new: bool,
+}
+
+#[derive(Serialize)]
+struct Deleted {
+    deleted: u64,
 }
 
 impl ObjectCommand {
@@ -233,7 +280,7 @@ impl ObjectCommand {
                     check_value("value", json, RUN_VALUE_BYTES_MAX).map_err(ClientError::Rejected)?;
                 }
                 client.set_object_state(service, key, name, value.map(Into::into)).await?;
-                let document = json!({ "service": service, "key": key, "name": name });
+                let document = ValueSet { service, key, name };
                 output::told(
                     output,
                     &document,
@@ -249,7 +296,7 @@ impl ObjectCommand {
                 let sent = call.prepare(&client).delay(delay.unwrap_or_default()).start(call.input()).await?;
                 output::told(
                     output,
-                    &json!({ "id": sent.id, "new": sent.is_new }),
+                    &Sent { id: &sent.id, new: sent.is_new },
                     &[&sent.id],
                     format_args!("{}", sent.id),
                 );
@@ -264,7 +311,7 @@ impl ObjectCommand {
                 };
                 let words =
                     format_args!("{deleted} {} deleted", if deleted == 1 { "object is" } else { "objects are" });
-                output::told(output, &json!({ "deleted": deleted }), &[deleted.to_string()], words);
+                output::told(output, &Deleted { deleted }, &[deleted.to_string()], words);
             }
             Self::Attach { id } => result(output, id, outcome(&client, id).await?)?,
         }
