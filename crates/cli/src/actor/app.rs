@@ -4,10 +4,11 @@ use cairn_model::error::Reject;
 use cairn_model::proto::v1::{ApplicationRequest, ApplicationStatus, NodeReport};
 use cairn_sdk::client::{Client, ClientError};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::{report, report_silent, wasm};
 use crate::job::JobCommand;
+use crate::output::non_empty;
 use crate::{Connection, Failure, Output, output};
 
 /// What stands for the node of a WebAssembly application, which is a job. No actor node has this name.
@@ -113,6 +114,20 @@ impl AppCommand {
 
 type Found<'a> = (&'a NodeReport, &'a ApplicationStatus);
 
+#[derive(Serialize)]
+struct Changed<'a> {
+    node: &'a str,
+    #[serde(flatten)]
+    applications: Applications<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Applications<'a> {
+    Started(&'a [String]),
+    Stopped(&'a [String]),
+}
+
 /// Ends at the first node that fails, and gives the exit status of that.
 async fn change(
     client: &Client,
@@ -130,7 +145,11 @@ async fn change(
             return Ok(Some(report(failure)));
         }
         match output {
-            Output::Json => output::json_line(&json!({ "node": node, verb: reply.changed })),
+            Output::Json => {
+                let applications =
+                    if starts { Applications::Started(&reply.changed) } else { Applications::Stopped(&reply.changed) };
+                output::json_line(&Changed { node, applications });
+            }
             Output::Simple => output::simple(&[node, &reply.changed.join(",")]),
             Output::Table if reply.changed.is_empty() => say!("{node}: {application} was {verb} already"),
             Output::Table => say!("{node}: {verb} {}", reply.changed.join(", ")),
@@ -139,24 +158,43 @@ async fn change(
     Ok(None)
 }
 
-fn application_json((node, it): &Found<'_>) -> Value {
-    let or_null = |text: &String| (!text.is_empty()).then(|| text.clone());
-    let checks = it.checks.iter().map(|check| json!({ "name": check.name, "failure": or_null(&check.failure) }));
-    json!({
-        "name": it.name,
-        "node": node.name,
-        "version": it.version,
-        "state": it.state,
-        "reason": or_null(&it.reason),
-        "dependencies": it.dependencies,
-        "supervisor": or_null(&it.supervisor),
-        "checks": checks.collect::<Value>(),
-    })
+#[derive(Serialize)]
+struct ApplicationView<'a> {
+    name: &'a str,
+    node: &'a str,
+    version: &'a str,
+    state: &'a str,
+    reason: Option<&'a str>,
+    dependencies: &'a [String],
+    supervisor: Option<&'a str>,
+    checks: Vec<CheckView<'a>>,
+}
+
+#[derive(Serialize)]
+struct CheckView<'a> {
+    name: &'a str,
+    failure: Option<&'a str>,
+}
+
+impl<'a> ApplicationView<'a> {
+    fn new((node, it): &Found<'a>) -> Self {
+        let checks = it.checks.iter().map(|check| CheckView { name: &check.name, failure: non_empty(&check.failure) });
+        Self {
+            name: &it.name,
+            node: &node.name,
+            version: &it.version,
+            state: &it.state,
+            reason: non_empty(&it.reason),
+            dependencies: &it.dependencies,
+            supervisor: non_empty(&it.supervisor),
+            checks: checks.collect(),
+        }
+    }
 }
 
 fn show(output: Output, found: &[Found<'_>], is_detailed: bool) {
     if output == Output::Json {
-        return output::json_list(found.iter().map(application_json));
+        return output::json_list(found.iter().map(ApplicationView::new));
     }
     let row = |(node, it): &Found<'_>| {
         let passing = it.checks.iter().filter(|check| check.failure.is_empty()).count();

@@ -11,8 +11,9 @@ use cairn_model::rules::actor::ActorAddress;
 use cairn_sdk::actor::{Error, ErrorKind};
 use cairn_sdk::client::{Client, ClientError};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 
+use crate::output::non_empty;
 use crate::units::bytes_text;
 use crate::{Connection, Failure, Output, output};
 
@@ -137,7 +138,7 @@ impl ActorCommand {
             if let Some(failure) = client.tie_actor(asked).await?.failure {
                 return Ok(report(failure));
             }
-            output::told(output, &json!({ "done": true }), &["done"], format_args!("{address} {words} {other}"));
+            output::told(output, &output::DONE, &["done"], format_args!("{address} {words} {other}"));
             Ok(0)
         };
         match self {
@@ -151,17 +152,12 @@ impl ActorCommand {
                 match reply.failure {
                     Some(failure) => return Ok(report(failure)),
                     None if asks => say!("{}", reply.json),
-                    None => output::told(
-                        output,
-                        &json!({ "done": true }),
-                        &["done"],
-                        format_args!("delivered to {address}"),
-                    ),
+                    None => output::told(output, &output::DONE, &["done"], format_args!("delivered to {address}")),
                 }
             }
             Self::Kill { address } => match client.kill_actor(address).await?.failure {
                 Some(failure) => return Ok(report(failure)),
-                None => output::told(output, &json!({ "done": true }), &["done"], format_args!("killed {address}")),
+                None => output::told(output, &output::DONE, &["done"], format_args!("killed {address}")),
             },
             Self::Link(it) => return tie(&it.address, Tie::Link, "is linked to", &it.other).await,
             Self::Unlink(it) => return tie(&it.address, Tie::Unlink, "is not linked to", &it.other).await,
@@ -181,26 +177,47 @@ fn address(node: &str, actor: &ActorStatus) -> String {
     if actor.name.contains('/') { actor.name.clone() } else { format!("{}@{node}", actor.name) }
 }
 
-fn actor_json(node: &str, actor: &ActorStatus) -> Value {
-    let or_null = |text: &String| (!text.is_empty()).then(|| text.clone());
-    json!({
-        "address": address(node, actor),
-        "node": node,
-        "type": actor.r#type,
-        "supervisor": or_null(&actor.supervisor),
-        "running": actor.is_running,
-        "queued": actor.queued,
-        "capacity": actor.capacity,
-        "handled": actor.handled,
-        "busy_ms": actor.busy_ms,
-        "awaited_mailbox": or_null(&actor.awaited_mailbox),
-        "awaited_reply": or_null(&actor.awaited_reply),
-        "restarts": actor.restarts,
-        "last_exit": or_null(&actor.last_exit),
-        "global_names": actor.global_names,
-        "groups": actor.groups,
-        "awaited_names": actor.awaited_names,
-    })
+#[derive(Serialize)]
+struct ActorView<'a> {
+    address: String,
+    node: &'a str,
+    r#type: &'a str,
+    supervisor: Option<&'a str>,
+    running: bool,
+    queued: u64,
+    capacity: u64,
+    handled: u64,
+    busy_ms: u64,
+    awaited_mailbox: Option<&'a str>,
+    awaited_reply: Option<&'a str>,
+    restarts: u64,
+    last_exit: Option<&'a str>,
+    global_names: &'a [String],
+    groups: &'a [String],
+    awaited_names: &'a [String],
+}
+
+impl<'a> ActorView<'a> {
+    fn new(node: &'a str, actor: &'a ActorStatus) -> Self {
+        Self {
+            address: address(node, actor),
+            node,
+            r#type: &actor.r#type,
+            supervisor: non_empty(&actor.supervisor),
+            running: actor.is_running,
+            queued: actor.queued,
+            capacity: actor.capacity,
+            handled: actor.handled,
+            busy_ms: actor.busy_ms,
+            awaited_mailbox: non_empty(&actor.awaited_mailbox),
+            awaited_reply: non_empty(&actor.awaited_reply),
+            restarts: actor.restarts,
+            last_exit: non_empty(&actor.last_exit),
+            global_names: &actor.global_names,
+            groups: &actor.groups,
+            awaited_names: &actor.awaited_names,
+        }
+    }
 }
 
 const COLUMNS: [&str; 7] = ["ACTOR", "NODE", "TYPE", "MAILBOX", "HANDLED", "RESTARTS", "NOTES"];
@@ -248,14 +265,14 @@ async fn status(client: &Client, output: Output, wanted: &str) -> Result<i32, Fa
             status => Ok(status),
         };
     };
-    output::one(output, &actor_json(node, actor), &COLUMNS, &actor_row(address(node, actor), node, actor));
+    output::one(output, &ActorView::new(node, actor), &COLUMNS, &actor_row(address(node, actor), node, actor));
     Ok(0)
 }
 
 async fn list(client: &Client, output: Output, node: &str) -> Result<i32, Failure> {
     let (nodes, all) = gather(client, node).await?;
     match output {
-        Output::Json => output::json_list(all.iter().map(|(node, actor)| actor_json(node, actor))),
+        Output::Json => output::json_list(all.iter().map(|(node, actor)| ActorView::new(node, actor))),
         _ => {
             let rows: Vec<_> = all.iter().map(|(node, actor)| actor_row(address(node, actor), node, actor)).collect();
             output::table(output, &COLUMNS, &rows);
@@ -279,45 +296,74 @@ fn tree(output: Output, node: &str, actors: &[ActorStatus]) {
         pending.extend(children.remove(&*actor.name).into_iter().flatten().rev().map(|child| (depth + 1, child)));
     }
     if output == Output::Json {
-        return output::json_list(ordered.iter().map(|(_, actor)| actor_json(node, actor)));
+        return output::json_list(ordered.iter().map(|(_, actor)| ActorView::new(node, actor)));
     }
     let row = |(depth, actor): &(usize, &ActorStatus)| actor_row("  ".repeat(*depth) + &actor.name, node, actor);
     output::table(output, &COLUMNS, &ordered.iter().map(row).collect::<Vec<_>>());
 }
 
-fn node_json(node: &NodeReport) -> Value {
-    let operations = node.operations.iter().map(|it| {
-        json!({
-            "name": it.name,
-            "count": it.count,
-            "total_us": it.total_us,
-            "coordination_us": it.coordination_us,
-            "computation_us": it.computation_us,
-        })
-    });
-    json!({
-        "name": node.name,
-        "incarnation": node.incarnation,
-        "address": node.address,
-        "kinds": node.kinds,
-        "unreachable": (!node.unreachable.is_empty()).then_some(&node.unreachable),
-        "ready": node.unreachable.is_empty() && node.troubles.is_empty(),
-        "troubles": node.troubles,
-        "uptime_ms": node.uptime_ms,
-        "actors": node.actors,
-        "activations": node.activations,
-        "dead_letters": node.dead_letters,
-        "stuck_actors": node.stuck_actors,
-        "connections": node.connections,
-        "memory_bytes": node.memory_bytes,
-        "cpu_ms": node.cpu_ms,
-        "operations": operations.collect::<Value>(),
-    })
+#[derive(Serialize)]
+struct NodeView<'a> {
+    name: &'a str,
+    incarnation: u64,
+    address: &'a str,
+    kinds: &'a [String],
+    unreachable: Option<&'a str>,
+    ready: bool,
+    troubles: &'a [String],
+    uptime_ms: u64,
+    actors: u64,
+    activations: u64,
+    dead_letters: u64,
+    stuck_actors: u64,
+    connections: u64,
+    memory_bytes: u64,
+    cpu_ms: u64,
+    operations: Vec<OperationView<'a>>,
+}
+
+#[derive(Serialize)]
+struct OperationView<'a> {
+    name: &'a str,
+    count: u64,
+    total_us: u64,
+    coordination_us: u64,
+    computation_us: u64,
+}
+
+impl<'a> NodeView<'a> {
+    fn new(node: &'a NodeReport) -> Self {
+        let operations = node.operations.iter().map(|it| OperationView {
+            name: &it.name,
+            count: it.count,
+            total_us: it.total_us,
+            coordination_us: it.coordination_us,
+            computation_us: it.computation_us,
+        });
+        Self {
+            name: &node.name,
+            incarnation: node.incarnation,
+            address: &node.address,
+            kinds: &node.kinds,
+            unreachable: non_empty(&node.unreachable),
+            ready: node.unreachable.is_empty() && node.troubles.is_empty(),
+            troubles: &node.troubles,
+            uptime_ms: node.uptime_ms,
+            actors: node.actors,
+            activations: node.activations,
+            dead_letters: node.dead_letters,
+            stuck_actors: node.stuck_actors,
+            connections: node.connections,
+            memory_bytes: node.memory_bytes,
+            cpu_ms: node.cpu_ms,
+            operations: operations.collect(),
+        }
+    }
 }
 
 fn nodes(output: Output, nodes: &[NodeReport], is_detailed: bool) {
     if output == Output::Json {
-        return output::json_list(nodes.iter().map(node_json));
+        return output::json_list(nodes.iter().map(NodeView::new));
     }
     let row = |node: &NodeReport| {
         let own = |text: String| if node.unreachable.is_empty() { text } else { "-".into() };

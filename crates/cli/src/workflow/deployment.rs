@@ -6,7 +6,7 @@ use cairn_model::proto::v1::{
     AddDeploymentReply, AddDeploymentRequest, Deployment, DurableService, HandlerAccess, durable_service,
 };
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::units::{time_text, whole};
 use crate::{Connection, Failure, Output, output};
@@ -60,20 +60,39 @@ fn id(text: &str) -> Result<u32, String> {
     whole("id of a deployment", 1..=u32::MAX.into())(text.strip_prefix("dp_1").unwrap_or(text))
 }
 
-fn json_of(it: &Deployment) -> Value {
-    json!({
-        "id": it.id,
-        "url": it.url,
-        "job": it.job,
-        "http": if it.is_http1 { "1.1" } else { "2" },
-        "streaming": it.is_streaming,
-        "protocol": it.protocol,
-        "sdk": it.sdk,
-        "namespace": it.namespace,
-        "role": it.role, "headers": it.headers,
-        "added_at_ms": it.added_at_ms,
-        "services": it.services,
-    })
+#[derive(Serialize)]
+struct DeploymentView {
+    id: u32,
+    url: String,
+    job: String,
+    http: &'static str,
+    streaming: bool,
+    protocol: u32,
+    sdk: String,
+    namespace: String,
+    role: String,
+    headers: Vec<String>,
+    added_at_ms: u64,
+    services: Vec<String>,
+}
+
+impl DeploymentView {
+    fn new(it: Deployment) -> Self {
+        Self {
+            id: it.id,
+            url: it.url,
+            job: it.job,
+            http: if it.is_http1 { "1.1" } else { "2" },
+            streaming: it.is_streaming,
+            protocol: it.protocol,
+            sdk: it.sdk,
+            namespace: it.namespace,
+            role: it.role,
+            headers: it.headers,
+            added_at_ms: it.added_at_ms,
+            services: it.services,
+        }
+    }
 }
 
 fn service_row(service: &DurableService) -> Vec<String> {
@@ -91,7 +110,7 @@ fn added(output: Output, AddDeploymentReply { deployment, is_new, services }: Ad
     let (it, verb) = (deployment.unwrap_or_default(), if is_new { "added" } else { "updated" });
     let mode = if it.is_streaming { "streaming" } else { "request and response" };
     let words = format_args!("deployment {} at {} is {verb}: protocol {}, {mode}\n", it.id, it.url, it.protocol);
-    output::told(output, &json_of(&it), &[it.id.to_string()], words);
+    output::told(output, &DeploymentView::new(it.clone()), &[it.id.to_string()], words);
     if output == Output::Table {
         output::table(output, &["NAME", "KIND", "HANDLERS"], &services.iter().map(service_row).collect::<Vec<_>>());
     }
@@ -99,14 +118,25 @@ fn added(output: Output, AddDeploymentReply { deployment, is_new, services }: Ad
 
 const HEAD: [&str; 7] = ["ID", "AT", "NAMESPACE", "ROLE", "ADDED", "RUNS", "SERVICES"];
 
-fn listed_json(Listed { deployment, runs, current, version, instances }: Listed) -> Value {
-    let it = deployment.unwrap_or_default();
-    let mut document = json_of(&it);
-    (document["runs"], document["current"]) = (json!(runs), json!(current));
-    if !it.job.is_empty() {
-        (document["version"], document["instances"]) = (json!(version), json!(instances));
+/// Only the deployment of a job has `version` and `instances`.
+#[derive(Serialize)]
+struct ListedView {
+    #[serde(flatten)]
+    deployment: DeploymentView,
+    runs: u64,
+    current: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    instances: Option<u32>,
+}
+
+impl ListedView {
+    fn new(Listed { deployment, runs, current, version, instances }: Listed) -> Self {
+        let deployment = DeploymentView::new(deployment.unwrap_or_default());
+        let is_job = !deployment.job.is_empty();
+        Self { deployment, runs, current, version: is_job.then_some(version), instances: is_job.then_some(instances) }
     }
-    document
 }
 
 fn listed_row(Listed { deployment, runs, current, version, instances }: Listed) -> Vec<String> {
@@ -120,9 +150,14 @@ fn listed_row(Listed { deployment, runs, current, version, instances }: Listed) 
 
 fn list(output: Output, all: Vec<Listed>) {
     match output {
-        Output::Json => output::json_list(all.into_iter().map(listed_json)),
+        Output::Json => output::json_list(all.into_iter().map(ListedView::new)),
         _ => output::table(output, &HEAD, &all.into_iter().map(listed_row).collect::<Vec<_>>()),
     }
+}
+
+#[derive(Serialize)]
+struct PublicKey<'a> {
+    key: &'a str,
 }
 
 impl DeploymentCommand {
@@ -163,7 +198,7 @@ impl DeploymentCommand {
                 let found = found.ok_or_else(|| {
                     Failure::Refused(format!("there is no deployment {id}; see: cairn deployment list"))
                 })?;
-                output::one(output, &listed_json(found.clone()), &HEAD, &listed_row(found));
+                output::one(output, &ListedView::new(found.clone()), &HEAD, &listed_row(found));
             }
             Self::List => {
                 let (mut all, wanted) =
@@ -175,11 +210,16 @@ impl DeploymentCommand {
             }
             Self::Remove { id, force } => {
                 let it = client.remove_deployment(*id, *force).await?;
-                output::told(output, &json_of(&it), &[id.to_string()], format_args!("deployment {id} is removed"));
+                output::told(
+                    output,
+                    &DeploymentView::new(it),
+                    &[id.to_string()],
+                    format_args!("deployment {id} is removed"),
+                );
             }
             Self::Key => {
                 let key = client.deployment_key().await?;
-                output::told(output, &json!({ "key": key }), &[&key], format_args!("{key}"));
+                output::told(output, &PublicKey { key: &key }, &[&key], format_args!("{key}"));
             }
         }
         Ok(())

@@ -9,7 +9,7 @@ use clap::Args;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use serde_json::json;
+use serde::Serialize;
 
 use super::RunRef;
 use crate::units::whole;
@@ -108,6 +108,12 @@ pub struct Target {
     dry_run: bool,
 }
 
+#[derive(Serialize)]
+struct ChangedRuns<'a> {
+    workflow: Option<&'a str>,
+    ids: Vec<&'a String>,
+}
+
 impl Target {
     /// The workflow and the id of the one run; `None` with `--all`.
     pub(super) async fn one(&self, client: &Client) -> Result<Option<(String, String)>, Failure> {
@@ -150,7 +156,8 @@ impl Target {
                 }
             }
         }
-        let (document, count) = (json!({ "workflow": self.all, "ids": changed }), changed.len());
+        let count = changed.len();
+        let document = ChangedRuns { workflow: self.all.as_deref(), ids: changed };
         let runs = if count == 1 { "run is" } else { "runs are" };
         output::told(output, &document, &[count.to_string()], format_args!("{count} {runs} {done}"));
         Ok(())

@@ -15,7 +15,7 @@ use cairn_model::rules::workflow::object::{parse_deployment, parse_id};
 use cairn_model::rules::workflow::{is_ended, state_name};
 use cairn_sdk::client::Client;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use self::filter::{Filter, Target};
 use crate::{Connection, Failure, output, units};
@@ -174,12 +174,31 @@ fn max_runs(text: &str) -> Result<u64, String> {
     if text == "off" { Ok(0) } else { count(text).map_err(|why| format!("{why}, or \"off\"")) }
 }
 
+#[derive(Serialize)]
+struct ChangedRun<'a> {
+    workflow: &'a str,
+    id: &'a str,
+    #[serde(flatten)]
+    effect: Option<Effect<'a>>,
+}
+
+/// What a command reports of a run besides its name.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Effect<'a> {
+    Start { started: bool },
+    Signal { signal: &'a str, started: bool, changed: bool },
+    Cancel { forced: bool, changed: bool },
+    Pause { changed: bool },
+    Reset { to: &'a str },
+}
+
 impl WorkflowCommand {
     /// Runs the command and returns the exit status.
     pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
         let (client, out) = (connection.client()?, connection.output);
-        let told = |(workflow, id): (&str, &str), what: &str, mut document: Value| {
-            (document["workflow"], document["id"]) = (json!(workflow), json!(id));
+        let told = |(workflow, id): (&str, &str), what: &str, effect: Option<Effect<'_>>| {
+            let document = ChangedRun { workflow, id, effect };
             let words = format!("{workflow}/{id} {what}");
             output::told(out, &document, &[&words], format_args!("{words}"));
         };
@@ -188,7 +207,7 @@ impl WorkflowCommand {
                 let start = Change::Start(StartRun { input: input.clone().into() });
                 let started = client.change_run(workflow, id, start).await?.started;
                 let what = if started { "is started" } else { "was there already" };
-                told((workflow, id), what, json!({ "started": started }));
+                told((workflow, id), what, Some(Effect::Start { started }));
             }
             Self::Signal { run: Name { run }, signal, value, start, key } => {
                 let (workflow, id) = &run.resolve(&client).await?;
@@ -199,7 +218,7 @@ impl WorkflowCommand {
                 told(
                     (workflow, id),
                     &what,
-                    json!({ "signal": signal, "started": reply.started, "changed": !reply.is_repeat }),
+                    Some(Effect::Signal { signal, started: reply.started, changed: !reply.is_repeat }),
                 );
             }
             Self::Cancel { target, .. } | Self::Kill(target) => {
@@ -213,7 +232,7 @@ impl WorkflowCommand {
                 // The user may be allowed to cancel the run but not to read it.
                 let run = client.get_run(workflow, id, u64::MAX - 1).await.ok().and_then(|found| found.run);
                 let what = after_cancel(run.as_ref(), force, is_repeat);
-                told((workflow, id), &what, json!({ "forced": force, "changed": !is_repeat }));
+                told((workflow, id), &what, Some(Effect::Cancel { forced: force, changed: !is_repeat }));
             }
             Self::Pause(target) => {
                 let change = Change::Pause(PauseRun {});
@@ -233,7 +252,7 @@ impl WorkflowCommand {
                     } else {
                         "starts no further step until: cairn workflow resume"
                     },
-                    json!({ "changed": !is_repeat }),
+                    Some(Effect::Pause { changed: !is_repeat }),
                 );
             }
             Self::Retry { target, deployment } => {
@@ -245,7 +264,7 @@ impl WorkflowCommand {
                     return target.change_all(out, &client, change, "resumed", applies).await.map(|()| 0);
                 };
                 client.change_run(workflow, id, change).await?;
-                told((workflow, id), "goes on", json!({}));
+                told((workflow, id), "goes on", None);
             }
             Self::Delete(target) => {
                 let change = Change::Delete(DeleteRun {});
@@ -253,12 +272,12 @@ impl WorkflowCommand {
                     return target.change_all(out, &client, change, "deleted", is_ended).await.map(|()| 0);
                 };
                 client.change_run(workflow, id, change).await?;
-                told((workflow, id), "is deleted", json!({}));
+                told((workflow, id), "is deleted", None);
             }
             Self::Reset { run: Name { run }, to } => {
                 let (workflow, id) = &run.resolve(&client).await?;
                 client.change_run(workflow, id, Change::Reset(ResetRun::to(to))).await?;
-                told((workflow, id), &format!("goes on from {to}"), json!({ "to": to }));
+                told((workflow, id), &format!("goes on from {to}"), Some(Effect::Reset { to }));
             }
             Self::Status(Name { run }) => {
                 let name = &run.resolve(&client).await?;

@@ -6,7 +6,8 @@ use cairn_model::proto::v1::{GetRunReply, Run, RunEntry, RunState, WorkflowRow};
 use cairn_model::rules::workflow::object::is_deployed;
 use cairn_model::rules::workflow::{Bounds, is_ended, state_name};
 use cairn_sdk::workflow::{describe, history};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 
 use crate::units::{bytes_text, time_text};
 use crate::{Output, output};
@@ -29,10 +30,27 @@ fn waits(run: &Run) -> String {
     }
 }
 
-fn run_json(run: &Run) -> Value {
-    let mut document = describe::run_json(run);
-    document["waits_for"] = json!(waits(run));
-    document
+#[derive(Serialize)]
+struct RunView {
+    /// The SDK's document of a run, which the REST API serves too.
+    #[serde(flatten)]
+    run: Value,
+    /// Replaces the SDK's key of this name with a text that has the local time.
+    waits_for: String,
+}
+
+impl RunView {
+    fn new(run: &Run) -> Self {
+        Self { run: describe::run_json(run), waits_for: waits(run) }
+    }
+}
+
+#[derive(Serialize)]
+struct StatusView<'a> {
+    #[serde(flatten)]
+    run: RunView,
+    host: &'a str,
+    error: &'a str,
 }
 
 fn fields(output: Output, rows: impl IntoIterator<Item = (&'static str, String)>) {
@@ -48,10 +66,7 @@ fn fields(output: Output, rows: impl IntoIterator<Item = (&'static str, String)>
 pub(super) fn status(output: Output, found: &GetRunReply, error: &str) {
     let Some(run) = &found.run else { return };
     if output == Output::Json {
-        let mut document = run_json(run);
-        document["host"] = json!(found.host);
-        document["error"] = json!(error);
-        return output::json(&document);
+        return output::json(&StatusView { run: RunView::new(run), host: &found.host, error });
     }
     let failing = run.pending.iter().filter(|pending| pending.attempts > 0).take(10).map(|step| {
         let (name, attempts, next) = (&step.name, step.attempts, time(step.retry_at_ms));
@@ -140,7 +155,7 @@ pub(super) fn history(output: Output, entries: &[RunEntry]) {
 
 pub(super) fn list(output: Output, runs: &[Run]) {
     if output == Output::Json {
-        return output::json_list(runs.iter().map(run_json));
+        return output::json_list(runs.iter().map(RunView::new));
     }
     let row = |run: &Run| {
         let what = if run.state() == RunState::Stuck { run.trouble.clone() } else { waits(run) };
