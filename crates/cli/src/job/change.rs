@@ -7,9 +7,8 @@ use cairn_operate::job::put::{Put, upload_checked};
 use cairn_operate::workstation::Blobs;
 use cairn_sdk::client::Client;
 use serde::Serialize;
-use serde_json::Value;
 
-use super::runs::{run_json, run_row};
+use super::runs::{RunView, run_row};
 use crate::progress::Stderr;
 use crate::{Connection, Failure, Output, output};
 
@@ -89,7 +88,7 @@ pub(crate) fn print(output: Output, outcome: &Outcome) -> i32 {
 pub(crate) enum OutcomeView {
     Rollout { name: String, version: u64, changed: bool, result: &'static str, why: String },
     Scheduled { name: String, version: u64, changed: bool, next: Vec<String> },
-    Run(Value),
+    Run(RunView),
 }
 
 impl OutcomeView {
@@ -105,7 +104,7 @@ impl OutcomeView {
             Outcome::Scheduled { ref job, version, changed, ref next, .. } => {
                 Self::Scheduled { name: job.clone(), version, changed, next: next.clone() }
             }
-            Outcome::Run { ref run, .. } | Outcome::HeldRun { ref run, .. } => Self::Run(run_json(run)),
+            Outcome::Run { ref run, .. } | Outcome::HeldRun { ref run, .. } => Self::Run(RunView::new(run)),
         }
     }
 }

@@ -8,7 +8,7 @@ use cairn_operate::compose::plan::project_of;
 use cairn_operate::deploy::find;
 use cairn_operate::job::POLL_INTERVAL;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::units::{time_text, whole};
 use crate::{Connection, Failure, Output, output};
@@ -60,7 +60,7 @@ impl DeployCommand {
             Self::List { limit } => {
                 let deploys = client.list_deploys(ListDeploys { id: String::new(), limit: *limit }).await?;
                 match connection.output {
-                    Output::Json => output::json_list(deploys.iter().map(document)),
+                    Output::Json => output::json_list(deploys.iter().map(DeployView::new)),
                     output => output::table(output, &HEAD, &Vec::from_iter(deploys.iter().map(row))),
                 }
                 Ok(0)
@@ -71,7 +71,7 @@ impl DeployCommand {
                     client.pause(POLL_INTERVAL).await;
                     deploy = find(&client, id).await?;
                 }
-                output::one(connection.output, &document(&deploy), &HEAD, &row(&deploy));
+                output::one(connection.output, &DeployView::new(&deploy), &HEAD, &row(&deploy));
                 Ok(match deploy.state() {
                     DeployState::Superseded if *wait => SUPERSEDED,
                     state => i32::from(*wait && state != DeployState::Succeeded),
@@ -92,19 +92,36 @@ fn row(deploy: &Deploy) -> Vec<String> {
     [deploy.id.clone(), time_text(deploy.began_ms)].into_iter().chain(texts).collect()
 }
 
-fn document(deploy: &Deploy) -> Value {
-    let change = deploy.change.as_ref();
-    json!({
-        "id": deploy.id,
-        "author": deploy.author,
-        "note": deploy.note,
-        "folder": change.is_none().then_some(&deploy.folder),
-        "job": change.map(|change| &change.job),
-        "version": change.map(|change| change.version),
-        "run": change.map(|change| change.run).filter(|run| *run > 0),
-        "state": deploy.state().name(),
-        "result": deploy.state().is_final().then(|| result_text(deploy)),
-        "began_ms": deploy.began_ms,
-        "ended_ms": deploy.state().is_final().then_some(deploy.ended_ms),
-    })
+#[derive(Serialize)]
+struct DeployView<'a> {
+    id: &'a str,
+    author: &'a str,
+    note: &'a str,
+    folder: Option<&'a str>,
+    job: Option<&'a str>,
+    version: Option<u64>,
+    run: Option<u64>,
+    state: &'static str,
+    result: Option<String>,
+    began_ms: u64,
+    ended_ms: Option<u64>,
+}
+
+impl<'a> DeployView<'a> {
+    fn new(deploy: &'a Deploy) -> Self {
+        let change = deploy.change.as_ref();
+        Self {
+            id: &deploy.id,
+            author: &deploy.author,
+            note: &deploy.note,
+            folder: change.is_none().then_some(&deploy.folder),
+            job: change.map(|change| &*change.job),
+            version: change.map(|change| change.version),
+            run: change.map(|change| change.run).filter(|run| *run > 0),
+            state: deploy.state().name(),
+            result: deploy.state().is_final().then(|| result_text(deploy)),
+            began_ms: deploy.began_ms,
+            ended_ms: deploy.state().is_final().then_some(deploy.ended_ms),
+        }
+    }
 }

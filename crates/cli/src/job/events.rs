@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cairn_model::proto::v1::{Event, ListEvents};
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::units::{time_text, whole};
 use crate::{Connection, Failure, Output, output};
@@ -46,30 +46,48 @@ impl EventsCommand {
     }
 }
 
-fn print_events(output: Output, events: &[Event], with_head: bool) {
-    let document = |event: &Event| {
+#[derive(Serialize)]
+struct EventView<'a> {
+    number: u64,
+    at_ms: u64,
+    kind: &'a str,
+    job: &'a str,
+    task: u64,
+    worker: u64,
+    workflow: &'a str,
+    run: &'a str,
+    text: &'a str,
+    code: Option<&'a str>,
+    /// The keys depend on `code`.
+    fields: Option<serde_json::Value>,
+}
+
+impl<'a> EventView<'a> {
+    fn new(event: &'a Event) -> Self {
         let detail = event.detail.as_ref();
-        let fields = detail.and_then(|detail| serde_json::from_str::<serde_json::Value>(&detail.fields).ok());
-        json!({
-            "number": event.number,
-            "at_ms": event.at_ms,
-            "kind": event.kind,
-            "job": event.job,
-            "task": event.task,
-            "worker": event.worker,
-            "workflow": event.workflow,
-            "run": event.run,
-            "text": event.text,
-            "code": detail.map(|detail| &detail.code),
-            "fields": fields,
-        })
-    };
+        Self {
+            number: event.number,
+            at_ms: event.at_ms,
+            kind: &event.kind,
+            job: &event.job,
+            task: event.task,
+            worker: event.worker,
+            workflow: &event.workflow,
+            run: &event.run,
+            text: &event.text,
+            code: detail.map(|detail| &*detail.code),
+            fields: detail.and_then(|detail| serde_json::from_str(&detail.fields).ok()),
+        }
+    }
+}
+
+fn print_events(output: Output, events: &[Event], with_head: bool) {
     let row = |event: &Event| {
         vec![time_text(event.at_ms), event.job.clone(), output::cell(output, &event.kind), event.text.clone()]
     };
     match output {
-        Output::Json if with_head => output::json_list(events.iter().map(document)),
-        Output::Json => events.iter().for_each(|event| output::json_line(&document(event))),
+        Output::Json if with_head => output::json_list(events.iter().map(EventView::new)),
+        Output::Json => events.iter().for_each(|event| output::json_line(&EventView::new(event))),
         Output::Table if with_head => {
             output::table(output, &["TIME", "JOB", "EVENT", "WHAT"], &events.iter().map(row).collect::<Vec<_>>());
         }

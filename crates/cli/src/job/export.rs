@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use cairn_jobs::file;
 use cairn_operate::apply::order;
 use cairn_operate::job::find;
-use serde_json::json;
+use serde::Serialize;
 
 use super::file::{Vars, read};
 use crate::workstation::ThisMachine;
@@ -33,6 +33,12 @@ pub(super) async fn export(connection: &Connection, name: &str, version: Option<
     Ok(())
 }
 
+#[derive(Serialize)]
+struct Validated {
+    file: String,
+    error: Option<String>,
+}
+
 /// Returns the exit status.
 pub(super) async fn validate(connection: &Connection, given: &[PathBuf], vars: &Vars) -> Result<i32, Failure> {
     let mut paths = Vec::new();
@@ -55,7 +61,7 @@ pub(super) async fn validate(connection: &Connection, given: &[PathBuf], vars: &
         };
         match (&checked, connection.output) {
             (_, Output::Json) => {
-                documents.push(json!({ "file": file, "error": checked.as_ref().err().map(Failure::to_string) }))
+                documents.push(Validated { file, error: checked.as_ref().err().map(Failure::to_string) })
             }
             (Ok(_), Output::Table) => say!("{file} is valid"),
             (Ok(local), Output::Simple) => output::simple(&[&file, &local.draft.spec.name]),

@@ -11,13 +11,14 @@ mod plan;
 mod runs;
 pub(crate) mod service;
 mod verbs;
+mod view;
 
 use std::path::PathBuf;
 
 use cairn_jobs::status::newest;
 use cairn_model::limits::INSTANCES_MAX;
 use cairn_model::proto::v1::control_job::Verb;
-use cairn_model::proto::v1::{GetJobReply, Job, JobRun, JobSpec, JobStep, JobSummary, RunPhase};
+use cairn_model::proto::v1::{GetJobReply, Job, JobStep, JobSummary, RunPhase};
 use cairn_model::rules::schedule::Schedule;
 use cairn_model::rules::service::wanted;
 use cairn_operate::deploy::Tracking;
@@ -26,10 +27,11 @@ use cairn_operate::job::run::cause_of;
 use cairn_operate::job::verbs::{Revert, scale, start};
 use cairn_operate::job::{all, find, moments};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use self::file::{JobFile, Vars};
-use self::runs::{RUN_HEAD, phase_name, run_json, run_row};
+use self::runs::{RUN_HEAD, RunView, phase_name, run_row};
+use self::view::JobView;
 use crate::progress::Stderr;
 use crate::task::printer::Selection;
 use crate::units::{time_text, whole};
@@ -243,7 +245,7 @@ impl JobCommand {
                     return Ok(0);
                 }
                 match connection.output {
-                    Output::Json => output::json_list(reply.runs.iter().map(run_json)),
+                    Output::Json => output::json_list(reply.runs.iter().map(RunView::new)),
                     output => {
                         output::table(output, &RUN_HEAD, &reply.runs.iter().map(run_row).collect::<Vec<_>>());
                     }
@@ -279,6 +281,15 @@ impl JobCommand {
     }
 }
 
+#[derive(Serialize)]
+struct ListedView<'a> {
+    #[serde(flatten)]
+    job: JobView<'a>,
+    /// Only for a service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    healthy: Option<u32>,
+}
+
 async fn list(connection: &Connection) -> Result<(), Failure> {
     let client = connection.client()?;
     let jobs = all(&client).await?;
@@ -293,15 +304,11 @@ async fn list(connection: &Connection) -> Result<(), Failure> {
         (job.unwrap_or_default(), spec.unwrap_or_default(), run, healthy)
     };
     if connection.output == Output::Json {
-        let one = |summary| {
-            let (job, spec, run, healthy) = parts(summary);
-            let mut document = summary_json(&job, &spec, run.as_ref());
-            if spec.service.is_some() {
-                document["healthy"] = json!(healthy);
-            }
-            document
-        };
-        output::json_list(jobs.iter().map(one));
+        let jobs = Vec::from_iter(jobs.iter().map(parts));
+        output::json_list(jobs.iter().map(|(job, spec, run, healthy)| ListedView {
+            job: JobView::new(job, spec, run.as_ref()),
+            healthy: spec.service.is_some().then_some(*healthy),
+        }));
         return Ok(());
     }
     let row = |summary: &JobSummary| {
@@ -346,35 +353,6 @@ fn role(step: &JobStep) -> Option<&str> {
     Some(&*step.options.as_ref()?.role).filter(|role| !role.is_empty())
 }
 
-fn summary_json(job: &Job, spec: &JobSpec, run: Option<&JobRun>) -> Value {
-    let steps = spec.steps.iter().map(|step| {
-        let task = step.task.clone().unwrap_or_default();
-        let when = if step.when_failed { "failed" } else { "done" };
-        let workflow = step.workflow.as_ref().map(|workflow| &workflow.name);
-        json!({
-            "name": step.name,
-            "command": task.command,
-            "after": step.after,
-            "when": when,
-            "workflow": workflow,
-            "role": role(step),
-            "package": crate::package::json(step.options.as_ref()),
-        })
-    });
-    json!({
-        "name": job.name,
-        "version": job.version,
-        "stopped": job.stopped,
-        "schedule": spec.schedule,
-        "timezone": spec.timezone,
-        "paused": job.paused,
-        "next": moments(spec, job),
-        "steps": steps.collect::<Vec<_>>(),
-        "run": run.map(run_json),
-        "service": spec.service.as_ref().map(service::json),
-    })
-}
-
 async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
     /// The number of runs to show; `history` shows all.
     const RUNS: usize = 5;
@@ -388,7 +366,7 @@ async fn status(connection: &Connection, name: &str) -> Result<(), Failure> {
         return Ok(());
     }
     if connection.output == Output::Json {
-        output::json(&summary_json(&job, &spec, reply.runs.last()));
+        output::json(&JobView::new(&job, &spec, reply.runs.last()));
         return Ok(());
     }
     let runs: Vec<_> = reply.runs.iter().skip(reply.runs.len().saturating_sub(RUNS)).map(run_row).collect();

@@ -9,13 +9,42 @@ use cairn_model::rules::service::check_change;
 use cairn_model::rules::task::is_ended;
 use cairn_operate::job::check::{placement, unplaceable_lines, warn};
 use cairn_operate::job::difference::flat;
-use serde_json::json;
+use serde::Serialize;
 
 use super::change::client_for;
 use crate::progress::Stderr;
-use crate::task::why;
+use crate::task::why::{self, ChoiceView};
 use crate::worker_names::{Titles, titles};
 use crate::{Connection, Failure, Output, output};
+
+#[derive(Serialize)]
+struct PlanView<'a> {
+    name: &'a str,
+    changes: Vec<ChangeView<'a>>,
+    effect: &'a str,
+    tasks: Vec<PlannedView<'a>>,
+    unplaceable: Vec<UnplaceableView<'a>>,
+}
+
+#[derive(Serialize)]
+struct ChangeView<'a> {
+    key: &'a str,
+    from: Option<&'a String>,
+    to: Option<&'a String>,
+}
+
+#[derive(Serialize)]
+struct PlannedView<'a> {
+    name: &'a str,
+    choice: Option<ChoiceView<'a>>,
+    why: &'a str,
+}
+
+#[derive(Serialize)]
+struct UnplaceableView<'a> {
+    place: u32,
+    why: &'a str,
+}
 
 /// Prints what would change if this specification were put.
 pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(), Failure> {
@@ -42,17 +71,21 @@ pub(super) async fn plan(connection: &Connection, mut spec: JobSpec) -> Result<(
     }
     let effect = effect(before.as_ref(), spec, &reply, placed.as_ref());
     let PlanJobReply { unplaceable, tasks, .. } = placed.unwrap_or_default();
-    let planned = |it: &PlannedTask| json!({ "name": it.name, "choice": it.choice.as_ref().map(why::choice_json), "why": it.why });
     match connection.output {
         Output::Json => {
-            let change = |path: &&String| json!({ "key": path, "from": old.get(*path), "to": new.get(*path) });
-            output::json(&json!({
-                "name": spec.name,
-                "changes": changes.iter().map(change).collect::<Vec<_>>(),
-                "effect": effect,
-                "tasks": tasks.iter().map(planned).collect::<Vec<_>>(),
-                "unplaceable": unplaceable.iter().map(|it| json!({ "place": it.place, "why": it.why })).collect::<Vec<_>>(),
-            }));
+            let changes = changes.iter().map(|&key| ChangeView { key, from: old.get(key), to: new.get(key) });
+            let tasks = tasks.iter().map(|it| PlannedView {
+                name: &it.name,
+                choice: it.choice.as_ref().map(ChoiceView::new),
+                why: &it.why,
+            });
+            output::json(&PlanView {
+                name: &spec.name,
+                changes: changes.collect(),
+                effect: &effect,
+                tasks: tasks.collect(),
+                unplaceable: unplaceable.iter().map(|it| UnplaceableView { place: it.place, why: &it.why }).collect(),
+            });
         }
         output => {
             let text = |side: &BTreeMap<String, String>, path: &String| {

@@ -7,24 +7,50 @@ use cairn_model::proto::v1::{JobRun, RunStep, TaskPhase};
 use cairn_operate::job::run::why_not_started;
 use cairn_operate::job::{POLL_INTERVAL, find};
 use cairn_sdk::client::Client;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::Failure;
 use crate::task::printer::Selection;
 use crate::task::show::show;
 use crate::units::time_text;
 
-pub(super) fn run_json(run: &JobRun) -> Value {
-    let step = |step: &RunStep| json!({ "name": step.name, "task": step.task, "phase": step_text(step), "workflow_run": step.workflow_run });
-    json!({
-        "run": run.run,
-        "version": run.version,
-        "moment_ms": run.moment_ms,
-        "began_ms": run.began_ms,
-        "ended_ms": run.ended_ms,
-        "phase": phase_name(run.phase()),
-        "steps": run.steps.iter().map(step).collect::<Vec<_>>(),
-    })
+#[derive(Serialize)]
+pub(crate) struct RunView {
+    run: u64,
+    version: u64,
+    moment_ms: u64,
+    began_ms: u64,
+    ended_ms: u64,
+    phase: &'static str,
+    steps: Vec<StepView>,
+}
+
+#[derive(Serialize)]
+struct StepView {
+    name: String,
+    task: u64,
+    phase: &'static str,
+    workflow_run: String,
+}
+
+impl RunView {
+    pub(super) fn new(run: &JobRun) -> Self {
+        let step = |step: &RunStep| StepView {
+            name: step.name.clone(),
+            task: step.task,
+            phase: step_text(step),
+            workflow_run: step.workflow_run.clone(),
+        };
+        Self {
+            run: run.run,
+            version: run.version,
+            moment_ms: run.moment_ms,
+            began_ms: run.began_ms,
+            ended_ms: run.ended_ms,
+            phase: phase_name(run.phase()),
+            steps: run.steps.iter().map(step).collect(),
+        }
+    }
 }
 
 pub(super) fn run_row(run: &JobRun) -> Vec<String> {

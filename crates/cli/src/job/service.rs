@@ -1,6 +1,7 @@
 //! Displays services for `cairn job`.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use cairn_jobs::status::Health;
@@ -8,31 +9,19 @@ use cairn_jobs::status::state;
 pub(crate) use cairn_jobs::status::{health, trouble};
 use cairn_model::proto::v1::get_task::By;
 
-use cairn_model::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Port, Service, Task};
+use cairn_model::proto::v1::{GetJobReply, Job, JobSpec, JobVersion, Port, Task};
 use cairn_model::rules::publish::healthy_places;
 use cairn_model::rules::service::wanted;
 use cairn_model::rules::task::{current, is_ended, progress};
 use cairn_sdk::client::Client;
-use serde_json::{Value, json};
+use serde::Serialize;
 
+use super::view::JobView;
 use crate::units::time_text;
 use crate::{Connection, Failure, Output, output, task};
 
 /// The maximum number of waiting instances for which `status` fetches the reason.
 const EXPLAINED_MAX: usize = 20;
-
-/// A job's service settings as JSON.
-pub(super) fn json(service: &Service) -> Value {
-    json!({
-        "count": service.count,
-        "spread": service.spread,
-        "publish": service.publish,
-        "rule": service.rule,
-        "exclusive": service.exclusive,
-        "on_all_workers": service.on_all_workers,
-        "deployment": service.deployment,
-    })
-}
 
 /// Maps worker ids to their hosts.
 pub(crate) async fn hosts(client: &Client) -> Result<BTreeMap<u64, String>, Failure> {
@@ -52,6 +41,34 @@ pub(crate) fn address(task: &Task, hosts: &BTreeMap<u64, String>) -> String {
     if addresses.is_empty() { "-".into() } else { addresses.join(" ") }
 }
 
+#[derive(Serialize)]
+struct StatusView<'a> {
+    #[serde(flatten)]
+    job: JobView<'a>,
+    good_version: u64,
+    state: String,
+    healthy: u32,
+    wanted: u32,
+    blocked: &'a str,
+    halted: &'a str,
+    instances: Vec<InstanceView<'a>>,
+}
+
+#[derive(Serialize)]
+struct InstanceView<'a> {
+    name: &'a str,
+    task: u64,
+    version: u64,
+    worker: Option<u64>,
+    address: String,
+    ports: BTreeMap<String, u32>,
+    private_address: Option<Ipv4Addr>,
+    health: &'static str,
+    since_ms: u64,
+    failures: u32,
+    trouble: String,
+}
+
 pub(super) async fn status(
     connection: &Connection,
     client: &Client,
@@ -69,31 +86,32 @@ pub(super) async fn status(
     let halted = job.status.as_ref().map_or("", |status| &status.halted);
     let worker = |task: &Task| current(task).map(|attempt| attempt.worker);
     if connection.output == Output::Json {
-        let one = |task: &&Task| {
+        let instances = live.iter().map(|task| {
             let instance = task.instance.clone().unwrap_or_default();
-            json!({
-                "name": task::name(task),
-                "task": task.id,
-                "version": instance.version,
-                "worker": worker(task),
-                "address": address(task, &hosts),
-                "ports": instance.ports.iter().map(|port| (port.name.clone(), port.number)).collect::<BTreeMap<_, _>>(),
-                "private_address": task.interface.as_ref().map(|interface| interface.ip()),
-                "health": health(task).name(),
-                "since_ms": since(task),
-                "failures": task.failures,
-                "trouble": trouble(task),
-            })
-        };
-        let mut document = super::summary_json(job, spec, None);
-        document["good_version"] = json!(job.good_version);
-        document["state"] = json!(state(job, spec, &reply));
-        document["healthy"] = json!(healthy_places(&reply.instances));
-        document["wanted"] = json!(wanted(job, spec));
-        document["blocked"] = json!(blocked);
-        document["halted"] = json!(halted);
-        document["instances"] = live.iter().map(one).collect();
-        output::json(&document);
+            InstanceView {
+                name: task::name(task),
+                task: task.id,
+                version: instance.version,
+                worker: worker(task),
+                address: address(task, &hosts),
+                ports: instance.ports.into_iter().map(|port| (port.name, port.number)).collect(),
+                private_address: task.interface.as_ref().map(|interface| interface.ip()),
+                health: health(task).name(),
+                since_ms: since(task),
+                failures: task.failures,
+                trouble: trouble(task),
+            }
+        });
+        output::json(&StatusView {
+            job: JobView::new(job, spec, None),
+            good_version: job.good_version,
+            state: state(job, spec, &reply),
+            healthy: healthy_places(&reply.instances),
+            wanted: wanted(job, spec),
+            blocked,
+            halted,
+            instances: instances.collect(),
+        });
         return Ok(());
     }
     if connection.output == Output::Table {
@@ -159,6 +177,17 @@ pub(super) async fn status(
     Ok(())
 }
 
+#[derive(Serialize)]
+struct VersionView<'a> {
+    version: u64,
+    put_ms: u64,
+    count: u32,
+    command: String,
+    is_last_good: bool,
+    was_reverted: bool,
+    why: &'a str,
+}
+
 /// Prints a service's retained versions.
 pub(super) fn history(output: Output, reply: &GetJobReply) {
     let good = reply.job.as_ref().map_or(0, |job| job.good_version);
@@ -169,18 +198,15 @@ pub(super) fn history(output: Output, reply: &GetJobReply) {
         task.map(|task| task.command.join(" ")).unwrap_or_default()
     };
     if output == Output::Json {
-        let one = |version: &JobVersion| {
-            json!({
-                "version": version.version,
-                "put_ms": version.put_ms,
-                "count": count(version),
-                "command": command(version),
-                "is_last_good": version.version == good,
-                "was_reverted": version.was_reverted,
-                "why": version.why,
-            })
-        };
-        return output::json_list(reply.versions.iter().map(one));
+        return output::json_list(reply.versions.iter().map(|version| VersionView {
+            version: version.version,
+            put_ms: version.put_ms,
+            count: count(version),
+            command: command(version),
+            is_last_good: version.version == good,
+            was_reverted: version.was_reverted,
+            why: &version.why,
+        }));
     }
     let row = |version: &JobVersion| {
         let note = match &*version.why {

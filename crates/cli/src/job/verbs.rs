@@ -5,11 +5,18 @@ use cairn_model::proto::v1::Job;
 use cairn_model::proto::v1::control_job::Verb;
 use cairn_model::rules::service::volume_names;
 use cairn_operate::job::{find, moments, verbs};
-use serde_json::json;
+use serde::Serialize;
 
 use super::change;
 use crate::progress::Stderr;
 use crate::{Connection, Failure, output};
+
+#[derive(Serialize)]
+struct ScheduleView<'a> {
+    name: &'a str,
+    paused: bool,
+    next: &'a [String],
+}
 
 /// Gives a job a verb, and waits for what follows from it.
 pub(super) async fn control(connection: &Connection, name: &str, verb: Verb) -> Result<i32, Failure> {
@@ -21,9 +28,16 @@ pub(super) async fn control(connection: &Connection, name: &str, verb: Verb) -> 
     let next = moments(&newest(&reply), &job);
     let state = if job.paused { "paused" } else { "resumed" };
     let then = next.first().map(|time| format!("; it runs at {time}")).unwrap_or_default();
-    let document = json!({ "name": name, "paused": job.paused, "next": next });
+    let document = ScheduleView { name, paused: job.paused, next: &next };
     output::told(connection.output, &document, &[name, state], format_args!("job {name} is {state}{then}"));
     Ok(0)
+}
+
+#[derive(Serialize)]
+struct Stopped<'a> {
+    name: &'a str,
+    stopping: u64,
+    removed: bool,
 }
 
 /// Stops a job, and with `remove` deletes it.
@@ -39,7 +53,7 @@ pub(super) async fn stop(connection: &Connection, job: &str, remove: bool) -> Re
         tell!("its volumes stay, and a job of this name finds them again; see: cairn volume list");
     }
     verbs::report_unreachable(&client, &Stderr, job).await?;
-    let document = json!({ "name": job, "stopping": reply.stopping, "removed": remove });
+    let document = Stopped { name: job, stopping: reply.stopping, removed: remove };
     let words = match (reply.stopping, remove) {
         (0, true) => format!("job {job} is removed"),
         (0, false) => format!("job {job} is stopped"),

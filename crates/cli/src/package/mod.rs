@@ -15,6 +15,7 @@ use cairn_drivers::storage::user_files::{WHOLE, digest};
 use cairn_jobs::file::package::PackageFile;
 use cairn_model::proto::v1::{File, ImageConfig, Package, TaskOptions, TaskSpec};
 use cairn_sdk::client::Client;
+use serde::Serialize;
 
 pub(crate) use self::beside::Beside;
 use crate::Failure;
@@ -91,16 +92,36 @@ pub(crate) fn describe(options: Option<&TaskOptions>) {
     }
 }
 
-/// The same as JSON; null without a package.
-pub(crate) fn json(options: Option<&TaskOptions>) -> serde_json::Value {
-    use serde_json::json;
-    let file = |name: &str, file: &File| json!({ "name": name, "sha256": file.hash, "bytes": file.bytes });
-    json!(options.and_then(|options| options.package.as_ref()).map(|package| {
-        let artifacts = package.artifacts.iter().filter_map(|it| Some(file(&it.name, it.file.as_ref()?)));
-        json!({
-            "artifacts": artifacts.collect::<Vec<_>>(),
-            "image": package.image.as_ref().map(|image| json!({ "name": image.name, "digest": image.digest })),
-            "wasm": package.wasm.as_ref().and_then(|wasm| wasm.file.as_ref()).map(|it| file(&it.name, it)),
+/// What a package has pinned, as JSON.
+#[derive(Serialize)]
+pub(crate) struct PackageView<'a> {
+    artifacts: Vec<FileView<'a>>,
+    image: Option<ImageView<'a>>,
+    wasm: Option<FileView<'a>>,
+}
+
+#[derive(Serialize)]
+struct FileView<'a> {
+    name: &'a str,
+    sha256: &'a str,
+    bytes: u64,
+}
+
+#[derive(Serialize)]
+struct ImageView<'a> {
+    name: &'a str,
+    digest: &'a str,
+}
+
+impl<'a> PackageView<'a> {
+    /// `None` without a package.
+    pub(crate) fn new(options: Option<&'a TaskOptions>) -> Option<Self> {
+        let package = options?.package.as_ref()?;
+        let file = |name: &'a str, file: &'a File| FileView { name, sha256: &file.hash, bytes: file.bytes };
+        Some(Self {
+            artifacts: package.artifacts.iter().filter_map(|it| Some(file(&it.name, it.file.as_ref()?))).collect(),
+            image: package.image.as_ref().map(|image| ImageView { name: &image.name, digest: &image.digest }),
+            wasm: package.wasm.as_ref().and_then(|wasm| wasm.file.as_ref()).map(|it| file(&it.name, it)),
         })
-    }))
+    }
 }

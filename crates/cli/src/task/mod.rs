@@ -6,9 +6,9 @@ pub(crate) mod printer;
 pub(crate) mod run;
 pub(crate) mod show;
 mod spec;
+mod view;
 pub(crate) mod why;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub(crate) use cairn_jobs::status::phase_name;
@@ -19,17 +19,17 @@ use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{Attempt, Resources, SubmitTaskReply, Task, TaskPhase, TaskSpec};
 use cairn_model::rules::publish::is_fit;
-use cairn_model::rules::scheduling;
 use cairn_model::rules::task::{current, is_ended};
 use cairn_model::rules::task::{disconnect, is_disconnected};
 pub(crate) use cairn_operate::task::list;
 use cairn_sdk::client::Client;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use self::printer::{Printer, Selection};
 use self::show::{show, show_from};
 pub(crate) use self::spec::{Spec, variable};
+use self::view::TaskView;
 use crate::units::{bytes_text, span, time_text, whole};
 use crate::worker_names::{Titles, titles};
 use crate::{Connection, Failure, Output, output};
@@ -173,6 +173,26 @@ async fn missing(client: &Client, text: &str) -> Failure {
     })
 }
 
+#[derive(Serialize)]
+struct Submitted<'a> {
+    id: u64,
+    name: &'a str,
+    created: bool,
+}
+
+#[derive(Serialize)]
+struct StatusView<'a> {
+    #[serde(flatten)]
+    task: TaskView<'a>,
+    waiting_for: &'a str,
+}
+
+#[derive(Serialize)]
+struct Stopped {
+    id: u64,
+    phase: &'static str,
+}
+
 impl TaskCommand {
     /// Runs the command and returns the exit status.
     pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
@@ -199,7 +219,7 @@ impl TaskCommand {
                 if !created {
                     warn_of_other_command(&client, TaskId(id), wanted).await;
                 }
-                let document = json!({ "id": id, "name": name, "created": created });
+                let document = Submitted { id, name: &name, created };
                 let row = [id.to_string(), name.clone(), created.to_string()];
                 let done = if created { "is submitted" } else { "was submitted before" };
                 output::told(connection.output, &document, &row, format_args!("task {name} ({id}) {done}"));
@@ -210,7 +230,7 @@ impl TaskCommand {
                 let now = cairn_sys::wall_ms();
                 tasks.retain(|task| wanted.wants(&client, task, now));
                 match as_json {
-                    true => output::json_list(tasks.iter().map(task_json)),
+                    true => output::json_list(tasks.iter().map(TaskView::new)),
                     false if connection.output == Output::Simple => {
                         output::table(connection.output, &[], &tasks.iter().map(task_row).collect::<Vec<_>>());
                     }
@@ -233,11 +253,7 @@ impl TaskCommand {
             Self::Status { task } => {
                 let (task, waiting_for) = find(&client, task).await?;
                 match as_json {
-                    true => {
-                        let mut value = task_json(&task);
-                        value["waiting_for"] = json!(waiting_for);
-                        output::json(&value);
-                    }
+                    true => output::json(&StatusView { task: TaskView::new(&task), waiting_for: &waiting_for }),
                     false => {
                         let title = titles(&client, connection.output).await;
                         print_task(connection.output, &task, &waiting_for, &title);
@@ -291,7 +307,7 @@ impl TaskCommand {
                 for task in tasks {
                     let (task, _) = find(&client, task).await?;
                     let phase = client.stop_task(TaskId(task.id)).await?;
-                    let document = json!({ "id": task.id, "phase": phase_name(phase) });
+                    let document = Stopped { id: task.id, phase: phase_name(phase) };
                     let row = [task.id.to_string(), phase_name(phase).to_string()];
                     let done = match is_ended(&Task { phase: phase.into(), ..Task::default() }) {
                         true => format!("has ended: {}", phase_name(phase)),
@@ -426,63 +442,4 @@ fn describe(task: &Task, waiting_for: &str, title: Titles<'_>) {
     if !task.attempts.is_empty() {
         say!("");
     }
-}
-
-fn task_json(task: &Task) -> Value {
-    let spec = task.spec.clone().unwrap_or_default();
-    let resources = spec.resources.unwrap_or_default();
-    let options = task.options.clone().unwrap_or_default();
-    let attempt = |attempt: &Attempt| {
-        let exit = attempt.exit.as_ref().map(|exit| {
-            json!({
-                "reason": exit.reason().as_str_name().trim_start_matches("REASON_").to_lowercase(),
-                "code": exit.code,
-                "signal": exit.signal,
-                "message": exit.message,
-            })
-        });
-        json!({
-            "attempt": attempt.token,
-            "worker": attempt.worker,
-            "assigned_ms": attempt.assigned_ms,
-            "started_ms": attempt.started_ms,
-            "ended_ms": attempt.ended_ms,
-            "started_at_ms": attempt.started_at_ms,
-            "ended_at_ms": attempt.ended_at_ms,
-            "exit": exit,
-            "units": attempt.units.iter().map(|it| (it.name.clone(), it.numbers.clone())).collect::<BTreeMap<_, _>>(),
-        })
-    };
-    json!({
-        "id": task.id,
-        "name": spec.name,
-        "phase": phase_name(task.phase()),
-        "stop_wanted": task.stop_wanted,
-        "command": spec.command,
-        "env": spec.env.iter().map(|var| (var.name.clone(), var.value.clone())).collect::<BTreeMap<_, _>>(),
-        "cpu_milli": resources.cpu_milli,
-        "memory_bytes": resources.memory_bytes,
-        "disk_bytes": resources.disk_bytes,
-        "features": spec.features,
-        "timeout_ms": spec.timeout_ms,
-        "retries": spec.retries,
-        "dir": options.dir,
-        "run_as": options.run_as,
-        "role": options.role,
-        "package": crate::package::json(task.options.as_ref()),
-        "no_rerun": options.no_rerun,
-        "disconnect_ms": options.disconnect_ms,
-        "disconnected": is_disconnected(task),
-        "placement": placement::json(scheduling::of(task)),
-        "kill_grace_ms": spec.kill_grace_ms,
-        "failures": task.failures,
-        "losses": task.losses,
-        "submitted_ms": task.submitted_ms,
-        "ended_ms": task.ended_ms,
-        "submitted_at_ms": task.submitted_at_ms,
-        "ended_at_ms": task.ended_at_ms,
-        "job": task.job,
-        "run": task.run,
-        "attempts": task.attempts.iter().map(attempt).collect::<Vec<_>>(),
-    })
 }

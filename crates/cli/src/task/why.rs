@@ -3,7 +3,7 @@
 use cairn_model::problems::exit_text;
 use cairn_model::proto::v1::{Candidate, Choice, GetTaskReply, Task, TaskPhase, Victim, WorkerAnswer};
 use cairn_model::rules::task::current;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::{name, phase_name, phase_text};
 use crate::worker_names::Titles;
@@ -29,28 +29,78 @@ pub(crate) fn victims_text(victims: &[Victim]) -> String {
     victims.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
-pub(crate) fn choice_json(choice: &Choice) -> Value {
-    let candidate = |it: &Candidate| {
-        json!({
-            "worker": it.worker,
-            "holds_room": it.is_reserved,
-            "in_zone": it.in_zone,
-            "preference": it.preference,
-            "on_worker": it.on_worker,
-            "ended_there": it.ended,
-            "strategy": it.strategy,
-        })
-    };
-    let victim = |it: &Victim| {
-        let is_visible = it.task > 0;
-        json!({ "task": is_visible.then_some(it.task), "name": is_visible.then_some(&it.name), "priority": it.priority })
-    };
-    json!({
-        "worker": chosen(choice),
-        "candidates": choice.candidates.iter().map(candidate).collect::<Vec<_>>(),
-        "victims": choice.victims.iter().map(victim).collect::<Vec<_>>(),
-        "note": (!choice.note.is_empty()).then_some(&choice.note),
-    })
+#[derive(Serialize)]
+pub(crate) struct ChoiceView<'a> {
+    worker: Option<u64>,
+    candidates: Vec<CandidateView<'a>>,
+    victims: Vec<VictimView<'a>>,
+    note: Option<&'a str>,
+}
+
+#[derive(Serialize)]
+struct CandidateView<'a> {
+    worker: u64,
+    holds_room: bool,
+    in_zone: u32,
+    preference: i32,
+    on_worker: u32,
+    ended_there: u32,
+    strategy: &'a str,
+}
+
+/// A task of another namespace has neither `task` nor `name`.
+#[derive(Serialize)]
+struct VictimView<'a> {
+    task: Option<u64>,
+    name: Option<&'a str>,
+    priority: i32,
+}
+
+impl<'a> ChoiceView<'a> {
+    pub(crate) fn new(choice: &'a Choice) -> Self {
+        let candidate = |it: &'a Candidate| CandidateView {
+            worker: it.worker,
+            holds_room: it.is_reserved,
+            in_zone: it.in_zone,
+            preference: it.preference,
+            on_worker: it.on_worker,
+            ended_there: it.ended,
+            strategy: &it.strategy,
+        };
+        let victim = |it: &'a Victim| {
+            let is_visible = it.task > 0;
+            VictimView {
+                task: is_visible.then_some(it.task),
+                name: is_visible.then_some(&it.name),
+                priority: it.priority,
+            }
+        };
+        Self {
+            worker: chosen(choice),
+            candidates: choice.candidates.iter().map(candidate).collect(),
+            victims: choice.victims.iter().map(victim).collect(),
+            note: output::non_empty(&choice.note),
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct WhyView<'a> {
+    task: &'a str,
+    phase: &'static str,
+    waiting_for: &'a str,
+    last_end: Option<String>,
+    trouble: Option<&'a str>,
+    preempted_by: Option<u64>,
+    workers: Vec<AnswerView<'a>>,
+    choice: Option<ChoiceView<'a>>,
+}
+
+#[derive(Serialize)]
+struct AnswerView<'a> {
+    worker: u64,
+    lacks: &'a str,
+    help: &'a str,
 }
 
 /// Prints why a task waits, or how its worker compares with the others.
@@ -59,17 +109,17 @@ pub(super) fn print(output: Output, task: &Task, reply: &GetTaskReply, title: Ti
     let trouble = task.instance.as_ref().map(|instance| &*instance.trouble).filter(|trouble| !trouble.is_empty());
     let last = task.attempts.iter().rev().find_map(|attempt| attempt.exit.as_ref()).map(exit_text);
     if output == Output::Json {
-        let one = |one: &WorkerAnswer| json!({ "worker": one.worker, "lacks": one.lacks, "help": one.help });
-        return output::json(&json!({
-            "task": name(task),
-            "phase": phase_name(task.phase()),
-            "waiting_for": waiting_for,
-            "last_end": last,
-            "trouble": trouble,
-            "preempted_by": (task.preempted_by > 0).then_some(task.preempted_by),
-            "workers": workers.iter().map(one).collect::<Vec<_>>(),
-            "choice": choice.as_ref().map(choice_json),
-        }));
+        let workers = workers.iter().map(|it| AnswerView { worker: it.worker, lacks: &it.lacks, help: &it.help });
+        return output::json(&WhyView {
+            task: name(task),
+            phase: phase_name(task.phase()),
+            waiting_for,
+            last_end: last,
+            trouble,
+            preempted_by: (task.preempted_by > 0).then_some(task.preempted_by),
+            workers: workers.collect(),
+            choice: choice.as_ref().map(ChoiceView::new),
+        });
     }
     if output == Output::Table {
         match (task.phase(), current(task)) {
