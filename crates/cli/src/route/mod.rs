@@ -12,7 +12,7 @@ use cairn_model::rules::route::is_within;
 use cairn_operate::route::{POLL, POLLS_MAX};
 use cairn_sdk::client::Client;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::units::time_text;
 use crate::{Connection, Failure, Output, output};
@@ -60,7 +60,9 @@ impl RouteCommand {
                 let grants = client.list_routes().await?.grants;
                 let rows = Vec::from_iter(grants.iter().map(|it| vec![&it.domain, &it.namespace]));
                 match connection.output {
-                    Output::Json => output::json_list(grants.iter().map(grant_json)),
+                    Output::Json => output::json_list(
+                        grants.iter().map(|it| GrantView { domain: &it.domain, namespace: &it.namespace }),
+                    ),
                     output => output::table(output, &["DOMAIN", "NAMESPACE"], &rows),
                 }
             }
@@ -74,8 +76,10 @@ impl RouteCommand {
     }
 }
 
-fn grant_json(grant: &DomainGrant) -> Value {
-    json!({ "domain": grant.domain, "namespace": grant.namespace })
+#[derive(Serialize)]
+struct GrantView<'a> {
+    domain: &'a str,
+    namespace: &'a str,
 }
 
 impl Grant {
@@ -87,7 +91,7 @@ impl Grant {
         let DomainGrant { domain, namespace } = &grant;
         let verb = if is_granted { "granted to" } else { "taken from" };
         let words = format_args!("{domain} is {verb} namespace {namespace}");
-        output::told(output, &grant_json(&grant), &[domain, namespace], words);
+        output::told(output, &GrantView { domain, namespace }, &[domain, namespace], words);
         for claim in client.list_routes().await?.routes.into_iter().flat_map(|route| route.claim) {
             if is_within(&claim.host, domain) && (namespace::of(&claim.job) == namespace) != is_granted {
                 tell!("warning: job {} keeps its route for {}", claim.job, claim.name());
@@ -97,19 +101,34 @@ impl Grant {
     }
 }
 
-fn route_json(route: &RouteStatus) -> Value {
-    let claim = route.claim.clone().unwrap_or_default();
-    json!({
-        "url": route.url,
-        "host": claim.host,
-        "path": claim.path,
-        "job": claim.job,
-        "healthy": route.healthy,
-        "wanted": route.wanted,
-        "certificate": source(route),
-        "expires_ms": (route.expires_ms > 0).then_some(route.expires_ms),
-        "problem": (!route.problem.is_empty()).then_some(&route.problem),
-    })
+#[derive(Serialize)]
+struct RouteView<'a> {
+    url: &'a str,
+    host: String,
+    path: String,
+    job: String,
+    healthy: u32,
+    wanted: u32,
+    certificate: &'static str,
+    expires_ms: Option<u64>,
+    problem: Option<&'a str>,
+}
+
+impl<'a> RouteView<'a> {
+    fn new(route: &'a RouteStatus) -> Self {
+        let claim = route.claim.clone().unwrap_or_default();
+        Self {
+            url: &route.url,
+            host: claim.host,
+            path: claim.path,
+            job: claim.job,
+            healthy: route.healthy,
+            wanted: route.wanted,
+            certificate: source(route),
+            expires_ms: (route.expires_ms > 0).then_some(route.expires_ms),
+            problem: output::non_empty(&route.problem),
+        }
+    }
 }
 
 fn source(route: &RouteStatus) -> &'static str {
@@ -131,7 +150,7 @@ fn list(reply: &ListRoutesReply, output: Output) {
         vec![route.url.clone(), job, format!("{} of {}", route.healthy, route.wanted), source(route).into(), expiry]
     };
     if output == Output::Json {
-        output::json_list(reply.routes.iter().map(route_json));
+        output::json_list(reply.routes.iter().map(RouteView::new));
     } else {
         let rows = Vec::from_iter(reply.routes.iter().map(row));
         output::table(output, &["URL", "JOB", "HEALTHY", "CERTIFICATE", "EXPIRES"], &rows);

@@ -21,10 +21,11 @@ use cairn_operate::volume::orders::{execute, order};
 use cairn_sdk::client::{Client, ClientError};
 use cairn_sys::terminal::console::Keys;
 use clap::Subcommand;
-use serde_json::json;
+use serde::Serialize;
 
 use self::create::{Create, Import};
 use self::status::{SUSPENDED, find, list, status};
+use crate::admin::volume::Exported;
 use crate::job::service;
 use crate::progress::Stderr;
 use crate::task::printer::Selection;
@@ -161,6 +162,33 @@ pub enum VmCommand {
     },
 }
 
+/// The state after `stop` or `suspend`.
+#[derive(Serialize)]
+struct StateView<'a> {
+    name: &'a str,
+    state: &'static str,
+}
+
+#[derive(Serialize)]
+struct SnapshotView<'a> {
+    name: &'a str,
+    at_ms: u64,
+    bytes: u64,
+}
+
+#[derive(Serialize)]
+struct SnapshotChanged<'a> {
+    name: &'a str,
+    snapshot: &'a str,
+}
+
+/// The result of `vm delete` and `network delete`.
+#[derive(Serialize)]
+struct Removed<'a> {
+    name: &'a str,
+    removed: bool,
+}
+
 impl VmCommand {
     /// Runs the command and returns the exit status.
     pub(crate) async fn run(&self, connection: &Connection) -> Result<i32, Failure> {
@@ -199,12 +227,12 @@ impl VmCommand {
                     true => ("off", format!("{vm} is off")),
                     false => ("silent", format!("{vm} will be powered off when its worker is back")),
                 };
-                let document = json!({ "name": vm, "state": state });
+                let document = StateView { name: vm, state };
                 output::told(connection.output, &document, std::slice::from_ref(vm), format_args!("{words}"));
             }
             Self::Suspend { vm } => {
                 suspend(&client, vm).await?;
-                let document = json!({ "name": vm, "state": "suspended" });
+                let document = StateView { name: vm, state: "suspended" };
                 output::told(connection.output, &document, std::slice::from_ref(vm), format_args!("{vm} is suspended"));
             }
             Self::Snapshots { vm } => {
@@ -212,8 +240,9 @@ impl VmCommand {
                 let row = |one: &Snapshot| vec![one.name.clone(), time_text(one.at_ms), bytes_text(one.bytes)];
                 match connection.output {
                     Output::Json => {
-                        let one = |one: &Snapshot| json!({ "name": one.name, "at_ms": one.at_ms, "bytes": one.bytes });
-                        output::json_list(all.iter().map(one));
+                        let views =
+                            all.iter().map(|it| SnapshotView { name: &it.name, at_ms: it.at_ms, bytes: it.bytes });
+                        output::json_list(views);
                     }
                     output => {
                         output::table(output, &["NAME", "TAKEN", "MEMORY"], &all.iter().map(row).collect::<Vec<_>>())
@@ -232,7 +261,7 @@ impl VmCommand {
                 let words = format_args!("{vm}: {what} {name}");
                 output::told(
                     connection.output,
-                    &json!({ "name": vm, "snapshot": name }),
+                    &SnapshotChanged { name: vm, snapshot: name },
                     &[vm.clone(), name.clone()],
                     words,
                 );
@@ -255,7 +284,7 @@ impl VmCommand {
             Self::Export { vm, file } => {
                 let bytes = archive::export(&client, vm, file).await?;
                 let file = file.display().to_string();
-                let document = json!({ "name": vm, "file": file, "bytes": bytes });
+                let document = Exported { name: vm, file: &file, bytes };
                 let words = format_args!("{vm} is exported to {file} ({})", bytes_text(bytes));
                 output::told(connection.output, &document, &[vm, &file], words);
             }
@@ -273,7 +302,7 @@ impl VmCommand {
                     true => format!("{vm} is removed; its worker deletes its disk"),
                     false => format!("{vm} will be removed, with its disk, when its worker is back"),
                 };
-                let document = json!({ "name": vm, "removed": true });
+                let document = Removed { name: vm, removed: true };
                 output::told(connection.output, &document, std::slice::from_ref(vm), format_args!("{words}"));
             }
         }

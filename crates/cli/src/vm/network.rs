@@ -7,8 +7,9 @@ use cairn_model::proto::v1::{Allocation, Network, NetworkSpec};
 use cairn_model::rules::network::pool::{gateway, mac};
 use cairn_model::rules::network::{FEATURE, domain};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde::Serialize;
 
+use super::Removed;
 use crate::worker_names::{Titles, titles};
 use crate::{Connection, Failure, Output, output};
 
@@ -59,6 +60,18 @@ pub enum NetworkCommand {
     },
 }
 
+#[derive(Serialize)]
+struct Created<'a> {
+    name: &'a str,
+    range: &'a str,
+}
+
+#[derive(Serialize)]
+struct Released<'a> {
+    name: &'a str,
+    address: Ipv4Addr,
+}
+
 impl NetworkCommand {
     pub(crate) async fn run(&self, connection: &Connection) -> Result<(), Failure> {
         let client = connection.client()?;
@@ -74,7 +87,7 @@ impl NetworkCommand {
                     ..NetworkSpec::default()
                 };
                 client.create_network(spec).await?;
-                let document = json!({ "name": network, "range": range });
+                let document = Created { name: network, range };
                 output::told(
                     output,
                     &document,
@@ -89,10 +102,10 @@ impl NetworkCommand {
                 }
             }
             Self::List => {
-                let all = client.list_networks().await?.iter().map(summary).collect::<Result<Vec<_>, _>>()?;
+                let all = client.list_networks().await?.iter().map(NetworkView::new).collect::<Result<Vec<_>, _>>()?;
                 match output {
                     Output::Json => output::json(&all),
-                    _ => table(output, &SUMMARY, &all),
+                    _ => output::table(output, &SUMMARY, &Vec::from_iter(all.iter().map(NetworkView::row))),
                 }
             }
             Self::Status { network } => {
@@ -102,12 +115,12 @@ impl NetworkCommand {
             }
             Self::Delete { network } => {
                 client.delete_network(network).await?;
-                let document = json!({ "name": network, "removed": true });
+                let document = Removed { name: network, removed: true };
                 output::told(output, &document, &[network], format_args!("network {network} is deleted"));
             }
             Self::Release { network, address } => {
                 client.release_address(network, *address).await?;
-                let document = json!({ "name": network, "address": address });
+                let document = Released { name: network, address: *address };
                 output::told(output, &document, &[network, &address.to_string()], format_args!("{address} is free"));
             }
         }
@@ -117,50 +130,105 @@ impl NetworkCommand {
 
 const SUMMARY: [&str; 6] = ["NAME", "NAMESPACE", "RANGE", "GATEWAY", "TAKEN", "FREE"];
 
-/// Prints the fields that `head` names.
-fn table(output: Output, head: &[&str], documents: &[Value]) {
-    let cell = |value: &Value| match value {
-        Value::Null => "-".into(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    };
-    let row = |document: &Value| head.iter().map(|key| cell(&document[key.to_lowercase()])).collect();
-    output::table(output, head, &documents.iter().map(row).collect::<Vec<Vec<_>>>());
+#[derive(Serialize)]
+struct NetworkView {
+    name: String,
+    namespace: String,
+    range: String,
+    gateway: Ipv4Addr,
+    taken: usize,
+    containers: bool,
+    free: u64,
+    reserved: Vec<String>,
+    dns: Vec<String>,
+    domain: String,
+    vni: u32,
 }
 
-fn summary(network: &Network) -> Result<Value, Failure> {
-    let spec = network.spec.clone().unwrap_or_default();
-    let pool = network.pool()?;
-    Ok(json!({
-        "name": spec.name,
-        "namespace": spec.namespace,
-        "range": spec.range,
-        "gateway": gateway(pool.range),
-        "taken": network.taken().count(),
-        "containers": spec.is_for_containers,
-        "free": network.free_count()?,
-        "reserved": spec.reserved,
-        "dns": spec.dns,
-        "domain": domain(&spec.name),
-        "vni": network.id,
-    }))
+impl NetworkView {
+    fn new(network: &Network) -> Result<Self, Failure> {
+        let spec = network.spec.clone().unwrap_or_default();
+        let pool = network.pool()?;
+        Ok(Self {
+            domain: domain(&spec.name),
+            name: spec.name,
+            namespace: spec.namespace,
+            range: spec.range,
+            gateway: gateway(pool.range),
+            taken: network.taken().count(),
+            containers: spec.is_for_containers,
+            free: network.free_count()?,
+            reserved: spec.reserved,
+            dns: spec.dns,
+            vni: network.id,
+        })
+    }
+
+    /// The cells under [`SUMMARY`].
+    fn row(&self) -> Vec<String> {
+        let Self { name, namespace, range, gateway, taken, free, .. } = self;
+        vec![name.clone(), namespace.clone(), range.clone(), gateway.to_string(), taken.to_string(), free.to_string()]
+    }
 }
 
-fn allocation(Allocation { address, job, worker, lost_on }: &Allocation) -> Value {
+#[derive(Serialize)]
+struct StatusView<'a> {
+    #[serde(flatten)]
+    network: NetworkView,
+    addresses: Vec<AddressView<'a>>,
+}
+
+#[derive(Serialize)]
+struct AddressView<'a> {
+    address: Ipv4Addr,
+    state: &'static str,
+    worker: Option<u64>,
+    #[serde(flatten)]
+    holder: Holder<'a>,
+}
+
+/// What has an address.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Holder<'a> {
+    Vm { mac: String, vm: Option<&'a str> },
+    Service { name: &'a str, aliases: Option<String> },
+    Container { name: &'a str },
+}
+
+impl AddressView<'_> {
+    fn row(&self, is_for_containers: bool, title: Titles<'_>) -> Vec<String> {
+        let (mut mac, mut vm, mut name, mut aliases) = (None, None, None, None);
+        match &self.holder {
+            Holder::Vm { mac: own, vm: job } => (mac, vm) = (Some(own.as_str()), *job),
+            Holder::Service { name: own, aliases: others } => (name, aliases) = (Some(*own), others.as_deref()),
+            Holder::Container { name: own } => name = Some(*own),
+        }
+        let address = self.address.to_string();
+        let worker = self.worker.map(title);
+        let cells = match is_for_containers {
+            true => [Some(&*address), name, Some(self.state), worker.as_deref(), aliases],
+            false => [Some(&*address), mac, vm, Some(self.state), worker.as_deref()],
+        };
+        cells.map(|cell| cell.unwrap_or("-").to_owned()).into()
+    }
+}
+
+fn allocation(Allocation { address, job, worker, lost_on }: &Allocation) -> AddressView<'_> {
     let (state, worker) = match (worker, lost_on) {
         (0, 0) => ("idle", None),
-        (0, _) => (if job.is_empty() { "held" } else { "lost" }, Some(lost_on)),
-        _ => ("active", Some(worker)),
+        (0, _) => (if job.is_empty() { "held" } else { "lost" }, Some(*lost_on)),
+        _ => ("active", Some(*worker)),
     };
     let address = Ipv4Addr::from(*address);
-    let vm = Some(job).filter(|job| !job.is_empty());
-    json!({ "address": address, "mac": mac(address), "vm": vm, "state": state, "worker": worker })
+    AddressView { address, state, worker, holder: Holder::Vm { mac: mac(address), vm: output::non_empty(job) } }
 }
 
-fn of_containers(network: &Network) -> impl Iterator<Item = Value> {
+fn of_containers(network: &Network) -> impl Iterator<Item = AddressView<'_>> {
     let services = network.services.iter().map(|it| {
         let aliases = Some(it.aliases.join(",")).filter(|text| !text.is_empty());
-        json!({ "address": Ipv4Addr::from(it.address), "name": it.name, "state": "service", "worker": null, "aliases": aliases })
+        let holder = Holder::Service { name: &it.name, aliases };
+        AddressView { address: it.address.into(), state: "service", worker: None, holder }
     });
     services.chain(network.endpoints.iter().map(|it| {
         let state = match it.standing() {
@@ -169,38 +237,34 @@ fn of_containers(network: &Network) -> impl Iterator<Item = Value> {
             Standing::Fallback => "fallback",
             Standing::Serving => "serving",
         };
-        json!({ "address": Ipv4Addr::from(it.address), "name": it.task, "state": state, "worker": it.worker })
+        let holder = Holder::Container { name: &it.task };
+        AddressView { address: it.address.into(), state, worker: Some(it.worker), holder }
     }))
 }
 
 fn status(output: Output, network: &Network, title: Titles<'_>) -> Result<(), Failure> {
-    let mut document = summary(network)?;
-    let mut addresses: Vec<Value> = network.allocations.iter().map(allocation).chain(of_containers(network)).collect();
+    let summary = NetworkView::new(network)?;
+    let addresses: Vec<_> = network.allocations.iter().map(allocation).chain(of_containers(network)).collect();
     if output == Output::Json {
-        document["addresses"] = addresses.into();
-        output::json(&document);
+        output::json(&StatusView { network: summary, addresses });
         return Ok(());
     }
     if output == Output::Table {
-        let NetworkSpec { name, reserved, dns, .. } = network.spec.clone().unwrap_or_default();
         let list = |items: &[String], empty: &str| if items.is_empty() { empty.into() } else { items.join(", ") };
-        table(output, &SUMMARY, &[document]);
-        say!("\nreserved: {}", list(&reserved, "none"));
-        say!("name servers: {}", list(&dns, "those of each worker"));
+        output::table(output, &SUMMARY, &[summary.row()]);
+        say!("\nreserved: {}", list(&summary.reserved, "none"));
+        say!("name servers: {}", list(&summary.dns, "those of each worker"));
         if !network.is_for_containers() {
-            say!("domain: {}", domain(&name));
+            say!("domain: {}", summary.domain);
         }
         say!("VXLAN id: {}\n", network.id);
     }
-    for address in &mut addresses {
-        if let Some(worker) = address["worker"].as_u64() {
-            address["worker"] = title(worker).into();
-        }
-    }
-    match network.is_for_containers() {
-        true => table(output, &["ADDRESS", "NAME", "STATE", "WORKER", "ALIASES"], &addresses),
-        false => table(output, &["ADDRESS", "MAC", "VM", "STATE", "WORKER"], &addresses),
-    }
+    let head = match network.is_for_containers() {
+        true => ["ADDRESS", "NAME", "STATE", "WORKER", "ALIASES"],
+        false => ["ADDRESS", "MAC", "VM", "STATE", "WORKER"],
+    };
+    let rows = addresses.iter().map(|it| it.row(network.is_for_containers(), title));
+    output::table(output, &head, &Vec::from_iter(rows));
     if let Some(held) = network.allocations.iter().find(|it| it.job.is_empty() && output == Output::Table) {
         let command = format!("cairn network release {} {}", network.name(), Ipv4Addr::from(held.address));
         say!("\na deleted VM may still run on the removed worker {}; if that machine is off: {command}", held.lost_on);

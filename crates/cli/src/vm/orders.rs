@@ -7,9 +7,9 @@ use cairn_model::rules::task::current;
 use cairn_operate::volume::orders::{cancel_move, execute, move_linked};
 use cairn_operate::worker::title;
 use cairn_sdk::client::Client;
-use serde_json::json;
 
 use super::status::Seen;
+use crate::admin::volume::HomeView;
 use crate::progress::Stderr;
 use crate::{Connection, Failure, output};
 
@@ -28,7 +28,7 @@ pub(crate) async fn move_or_cancel(
     };
     let worker = title(client, home).await;
     let words = format_args!("the volume of {owner} {} on worker {worker}", if cancels { "stays" } else { "is" });
-    output::told(connection.output, &json!({ "name": owner, "home": home }), &[owner, &home.to_string()], words);
+    output::told(connection.output, &HomeView { name: owner, home }, &[owner, &home.to_string()], words);
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! The observed state of VMs: `cairn vm list` and `status`.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use cairn_jobs::status::{Health, newest};
 use cairn_model::problems;
@@ -13,7 +14,7 @@ use cairn_model::rules::network::pool::mac;
 use cairn_model::rules::task::{current, is_ended};
 use cairn_model::rules::vm;
 use cairn_sdk::client::Client;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::job::service;
 use crate::units::{bytes_text, time_text};
@@ -114,46 +115,56 @@ pub(super) async fn find(client: &Client, name: &str) -> Result<Seen, Failure> {
     Ok(Seen { spec, reply })
 }
 
-/// A VM's status, as text and as JSON.
-struct Shown {
-    row: Vec<String>,
-    document: Value,
+/// A VM as `list` shows it.
+#[derive(Serialize)]
+struct VmView<'a> {
+    name: &'a str,
+    state: &'static str,
+    worker: Option<u64>,
+    address: String,
+    cpu: u32,
+    memory_bytes: u64,
+    since_ms: u64,
+    driver: &'static str,
+    network: Option<&'a str>,
+    private_address: Option<Ipv4Addr>,
 }
 
-fn shown(output: Output, seen: &Seen, hosts: &BTreeMap<u64, String>, title: Titles<'_>) -> Shown {
-    let guest = vm::of(&seen.spec).cloned().unwrap_or_default();
-    let attempt = seen.task().and_then(current);
-    let worker = attempt.map(|attempt| attempt.worker);
-    let address = seen.task().map_or("-".into(), |task| service::address(task, hosts));
-    let since = attempt.map_or(0, |attempt| attempt.started_at_ms);
-    let interface = seen.reply.interface.as_ref();
-    let addresses = match interface.map(|it| it.ip()) {
-        Some(private) if address == "-" => private.to_string(),
-        Some(private) => format!("{private} {address}"),
-        None => address.clone(),
-    };
-    let row = vec![
-        seen.spec.name.clone(),
-        output::cell(output, seen.state()),
-        worker.map_or("-".into(), title),
-        addresses,
-        guest.cpu.to_string(),
-        bytes_text(guest.memory_bytes),
-        if since > 0 { time_text(since) } else { "-".into() },
-    ];
-    let document = json!({
-        "name": seen.spec.name,
-        "state": seen.state(),
-        "worker": worker,
-        "address": address,
-        "cpu": guest.cpu,
-        "memory_bytes": guest.memory_bytes,
-        "since_ms": since,
-        "driver": guest.driver_name(),
-        "network": interface.map(|it| &it.network),
-        "private_address": interface.map(|it| it.ip()),
-    });
-    Shown { row, document }
+impl<'a> VmView<'a> {
+    fn new(seen: &'a Seen, hosts: &BTreeMap<u64, String>) -> Self {
+        let guest = vm::of(&seen.spec).cloned().unwrap_or_default();
+        let attempt = seen.task().and_then(current);
+        let interface = seen.reply.interface.as_ref();
+        Self {
+            name: &seen.spec.name,
+            state: seen.state(),
+            worker: attempt.map(|attempt| attempt.worker),
+            address: seen.task().map_or("-".into(), |task| service::address(task, hosts)),
+            cpu: guest.cpu,
+            memory_bytes: guest.memory_bytes,
+            since_ms: attempt.map_or(0, |attempt| attempt.started_at_ms),
+            driver: guest.driver_name(),
+            network: interface.map(|it| &*it.network),
+            private_address: interface.map(|it| it.ip()),
+        }
+    }
+
+    fn row(&self, output: Output, title: Titles<'_>) -> Vec<String> {
+        let addresses = match self.private_address {
+            Some(private) if self.address == "-" => private.to_string(),
+            Some(private) => format!("{private} {}", self.address),
+            None => self.address.clone(),
+        };
+        vec![
+            self.name.into(),
+            output::cell(output, self.state),
+            self.worker.map_or("-".into(), title),
+            addresses,
+            self.cpu.to_string(),
+            bytes_text(self.memory_bytes),
+            if self.since_ms > 0 { time_text(self.since_ms) } else { "-".into() },
+        ]
+    }
 }
 
 const HEAD: [&str; 7] = ["NAME", "STATE", "WORKER", "ADDRESS", "CPU", "MEMORY", "SINCE"];
@@ -161,17 +172,37 @@ const HEAD: [&str; 7] = ["NAME", "STATE", "WORKER", "ADDRESS", "CPU", "MEMORY", 
 pub(super) async fn list(connection: &Connection, client: &Client, all: &[Seen]) -> Result<(), Failure> {
     let hosts = service::hosts(client).await?;
     let title = titles(client, connection.output).await;
-    let all = all.iter().map(|seen| shown(connection.output, seen, &hosts, &title));
+    let all = all.iter().map(|seen| VmView::new(seen, &hosts));
     match connection.output {
-        Output::Json => output::json_list(all.map(|one| one.document)),
-        output => output::table(output, &HEAD, &all.map(|one| one.row).collect::<Vec<_>>()),
+        Output::Json => output::json_list(all),
+        output => output::table(output, &HEAD, &all.map(|one| one.row(output, &title)).collect::<Vec<_>>()),
     }
     Ok(())
 }
 
+#[derive(Serialize)]
+struct StatusView<'a> {
+    #[serde(flatten)]
+    vm: VmView<'a>,
+    image: String,
+    kernel: String,
+    initrd: String,
+    version: u64,
+    home: u64,
+    why: String,
+    last_failure: Option<String>,
+    kvm: Option<bool>,
+    isolated: Option<bool>,
+    unreached: Option<String>,
+    machine: Option<&'a String>,
+    volume: String,
+    generation: Option<u64>,
+    disk_bytes: Option<u64>,
+}
+
 pub(super) async fn status(connection: &Connection, client: &Client, seen: &Seen) -> Result<(), Failure> {
     let title = titles(client, connection.output).await;
-    let Shown { row, mut document } = shown(connection.output, seen, &service::hosts(client).await?, &title);
+    let view = VmView::new(seen, &service::hosts(client).await?);
     let guest = vm::of(&seen.spec).cloned().unwrap_or_default();
     let job = seen.reply.job.clone().unwrap_or_default();
     let mut why = String::new();
@@ -202,20 +233,27 @@ pub(super) async fn status(connection: &Connection, client: &Client, seen: &Seen
     let files = [("image", &guest.image), ("kernel", &guest.kernel), ("initrd", &guest.initrd)];
     let files = files.map(|(what, file)| (what, name(file.as_ref())));
     if connection.output == Output::Json {
-        files.iter().for_each(|(what, name)| document[*what] = json!(name));
-        (document["version"], document["home"], document["why"]) = (json!(job.version), json!(job.home), json!(why));
-        document["last_failure"] = json!(last_failure);
-        document["kvm"] = json!(uses_kvm);
-        document["isolated"] = json!(seen.hypervisor().map(|status| status.is_isolated));
-        document["unreached"] = json!(unreached);
-        document["machine"] = json!(machine);
-        document["volume"] = json!(job.volume);
-        document["generation"] = json!(seen.manifest().map(|manifest| manifest.generation));
-        document["disk_bytes"] = json!(seen.manifest().map(|manifest| manifest.disk_bytes));
-        output::json(&document);
+        let [image, kernel, initrd] = files.map(|(_, name)| name);
+        output::json(&StatusView {
+            vm: view,
+            image,
+            kernel,
+            initrd,
+            version: job.version,
+            home: job.home,
+            why,
+            last_failure,
+            kvm: uses_kvm,
+            isolated: seen.hypervisor().map(|status| status.is_isolated),
+            unreached,
+            machine,
+            volume: job.volume,
+            generation: seen.manifest().map(|manifest| manifest.generation),
+            disk_bytes: seen.manifest().map(|manifest| manifest.disk_bytes),
+        });
         return Ok(());
     }
-    output::table(connection.output, &HEAD, &[row]);
+    output::table(connection.output, &HEAD, &[view.row(connection.output, &title)]);
     if connection.output == Output::Table {
         let made = files.iter().filter(|(_, name)| !name.is_empty()).map(|(what, name)| format!("{what} {name}"));
         let home = if job.home > 0 { format!("; its disk is on worker {}", title(job.home)) } else { String::new() };
