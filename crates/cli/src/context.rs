@@ -9,7 +9,6 @@ use cairn_model::headers::TOKEN_VARIABLE;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Subcommand};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use crate::{Failure, Output, output, units};
 
@@ -119,6 +118,14 @@ struct Stored {
     context: BTreeMap<String, Options>,
 }
 
+#[derive(Serialize)]
+struct ContextView<'a> {
+    name: &'a str,
+    current: bool,
+    #[serde(flatten)]
+    options: &'a Options,
+}
+
 fn path() -> Option<PathBuf> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     Some(variable("XDG_CONFIG_HOME").or(variable("HOME").map(|home| home.join(".config")))?.join("cairn/contexts.toml"))
@@ -145,11 +152,8 @@ impl Stored {
             .ok_or_else(|| Fault::new(format!("there is no context {name:?}; see: cairn context list")))
     }
 
-    fn json(&self, name: &str) -> serde_json::Value {
-        let mut document = json!(self.context[name]);
-        document["name"] = json!(name);
-        document["current"] = json!(self.current == name);
-        document
+    fn view<'a>(&'a self, name: &'a str) -> ContextView<'a> {
+        ContextView { name, current: self.current == name, options: &self.context[name] }
     }
 
     fn table<'a>(&self, output: Output, names: impl IntoIterator<Item = &'a String>) {
@@ -264,14 +268,14 @@ impl ContextCommand {
     pub(crate) fn run(self) -> Result<(), Failure> {
         let mut stored = Stored::load()?;
         match self {
-            Self::List { output: Output::Json } => output::json_list(stored.context.keys().map(|it| stored.json(it))),
+            Self::List { output: Output::Json } => output::json_list(stored.context.keys().map(|it| stored.view(it))),
             Self::List { output } => stored.table(output, stored.context.keys()),
             Self::Status { name, output } => {
                 let name = Some(name.unwrap_or(stored.current.clone()))
                     .filter(|it| !it.is_empty())
                     .ok_or_else(|| Fault::new("no context is in use"))?;
                 stored.get(&name)?;
-                if output == Output::Json { output::json(&stored.json(&name)) } else { stored.table(output, [&name]) }
+                if output == Output::Json { output::json(&stored.view(&name)) } else { stored.table(output, [&name]) }
             }
             Self::Set { name, options } => {
                 stored.context.entry(name.clone()).or_default().update(options).map_err(Failure::Usage)?;

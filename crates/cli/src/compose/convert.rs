@@ -10,11 +10,19 @@ use cairn_compose::{Project, imports, job_file, secrets, volumes};
 use cairn_model::error::Context;
 use cairn_model::rules::namespace::DEFAULT;
 use cairn_operate::compose::parse;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::progress::Stderr;
 use crate::workstation::ThisMachine;
 use crate::{Connection, Failure, Output, output};
+
+#[derive(Serialize)]
+struct Converted<'a> {
+    project: &'a str,
+    files: Vec<&'a str>,
+    builds: Vec<Vec<&'a str>>,
+    secrets: &'a BTreeMap<String, String>,
+}
 
 pub(super) fn convert(
     connection: &Connection,
@@ -65,9 +73,7 @@ pub(super) fn convert(
     let builds: Vec<_> = services.iter().flat_map(|it| &it.build).map(|it| builder.command(it)).collect();
     let paths: Vec<&str> = files.iter().map(|(path, _)| &**path).collect();
     match connection.output {
-        Output::Json => {
-            output::json(&json!({ "project": project.name, "files": paths, "builds": builds, "secrets": keys }))
-        }
+        Output::Json => output::json(&Converted { project: &project.name, files: paths, builds, secrets: &keys }),
         Output::Simple => paths.iter().for_each(|path| say!("{path}")),
         Output::Table => {
             for (name, place) in &keys {

@@ -11,7 +11,7 @@ use cairn_compose::volumes::Stored;
 use cairn_compose::{Project, Service};
 use cairn_jobs::worker::WorkerName;
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 
 use super::source::{installed_builder, read_cluster};
 use crate::admin::volume::archive::{self, Input};
@@ -35,6 +35,12 @@ pub(crate) struct Import {
     replace: bool,
 }
 
+#[derive(Serialize)]
+struct Imported<'a> {
+    project: &'a str,
+    volumes: &'a [&'a str],
+}
+
 impl Import {
     pub(super) async fn run(&self, connection: &Connection, project: &Project) -> Result<(), Failure> {
         let mut cluster = read_cluster(connection, &project.name).await?;
@@ -54,7 +60,7 @@ impl Import {
         }
         let owners = Vec::from_iter(imports.keys().map(String::as_str));
         let words = format_args!("the data is in the volumes of {}; next: cairn compose up", owners.join(", "));
-        output::told(connection.output, &json!({ "project": project.name, "volumes": owners }), &owners, words);
+        output::told(connection.output, &Imported { project: &project.name, volumes: &owners }, &owners, words);
         Ok(())
     }
 

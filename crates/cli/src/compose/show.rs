@@ -14,6 +14,7 @@ use cairn_model::rules::task::{is_ended, name};
 use cairn_operate::compose::{Cluster, ONE_OFF_INFIX};
 use clap::Args;
 use futures_util::future::join_all;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::source::installed_builder;
@@ -45,6 +46,29 @@ pub(crate) struct Ps {
     /// The same as --output
     #[arg(long)]
     format: Option<Output>,
+}
+
+/// A line of `ps`: an instance, or a job that has none. A text that is missing is "-", in JSON too.
+#[derive(Serialize)]
+struct InstanceView {
+    name: String,
+    service: String,
+    image: String,
+    state: &'static str,
+    worker: String,
+    ports: String,
+    version: u64,
+}
+
+impl InstanceView {
+    fn row(self, format: Output) -> Vec<String> {
+        let mut row = vec![self.name, self.service, self.image, self.state.into(), self.worker, self.ports];
+        // Scripts count on the columns of `-o simple`.
+        if format != Output::Simple {
+            row.push(self.version.to_string());
+        }
+        row
+    }
 }
 
 impl Ps {
@@ -79,15 +103,15 @@ impl Ps {
             for task in &tasks {
                 let state = if task.instance.is_some() { health(task).label() } else { phase_name(task.phase()) };
                 let worker = task.attempts.last().map_or("-".into(), |attempt| title(attempt.worker));
-                rows.push(vec![
-                    name(task).into(),
-                    service.into(),
-                    image(Some(task)),
-                    state.into(),
+                rows.push(InstanceView {
+                    name: name(task).into(),
+                    service: service.into(),
+                    image: image(Some(task)),
+                    state,
                     worker,
-                    ports(task),
-                    task.instance.as_ref().map_or(newest, |instance| instance.version).to_string(),
-                ]);
+                    ports: ports(task),
+                    version: task.instance.as_ref().map_or(newest, |instance| instance.version),
+                });
             }
             let state = match (&reply.job, reply.runs.last()) {
                 (Some(row), _) if row.stopped => stopped_state(row),
@@ -95,35 +119,25 @@ impl Ps {
                 _ => "idle",
             };
             if tasks.is_empty() && (self.all || state == "failed") {
-                rows.push(vec![
-                    client.qualified(&job),
-                    service.into(),
-                    image(None),
-                    state.into(),
-                    "-".into(),
-                    "-".into(),
-                    newest.to_string(),
-                ]);
+                rows.push(InstanceView {
+                    name: client.qualified(&job),
+                    service: service.into(),
+                    image: image(None),
+                    state,
+                    worker: "-".into(),
+                    ports: "-".into(),
+                    version: newest,
+                });
             }
         }
         if self.quiet || self.services {
-            BTreeSet::from_iter(rows.iter().map(|row| &row[usize::from(self.services)]))
+            BTreeSet::from_iter(rows.iter().map(|row| if self.services { &row.service } else { &row.name }))
                 .iter()
                 .for_each(|it| say!("{it}"));
         } else if format == Output::Json {
-            let object = |mut row: Vec<String>| {
-                let version = row.pop().and_then(|version| version.parse::<u64>().ok());
-                let mut object = Value::from_iter(HEAD.map(str::to_lowercase).into_iter().zip(row));
-                object["version"] = version.into();
-                object
-            };
-            output::json_list(rows.into_iter().map(object));
+            output::json(&rows);
         } else {
-            // Scripts count on the columns of `-o simple`.
-            if format == Output::Simple {
-                rows.iter_mut().for_each(|row| row.truncate(HEAD.len() - 1));
-            }
-            output::table(format, &HEAD, &rows);
+            output::table(format, &HEAD, &Vec::from_iter(rows.into_iter().map(|it| it.row(format))));
         }
         Ok(())
     }
