@@ -4,12 +4,13 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 
 #[doc(inline)]
 pub use cairn_cli::start_logging;
+#[doc(inline)]
+pub use cairn_drivers::node_io::io;
+use cairn_drivers::node_io::{LauncherSettings, launcher_with};
 use cairn_drivers::storage::data_dir;
 #[doc(inline)]
 pub use cairn_drivers::storage::sealing::AgeKeys;
@@ -19,7 +20,7 @@ pub use cairn_drivers::{DataDir, FirecrackerConfig, time_syncs};
 #[doc(inline)]
 pub use cairn_drivers::{Shims, shims};
 use cairn_model::error::{Context, Fault};
-use cairn_model::io::{Io, Launcher};
+use cairn_model::io::Io;
 use cairn_node::{Node, NodeBuilder, Origin};
 #[doc(inline)]
 pub use cairn_sys::{
@@ -34,15 +35,6 @@ pub use crate::released::{
     drivers::file,
     sys::{child, console, stderr, stdout},
 };
-
-/// The I/O of a node whose data directory is `dir`, which is created if needed. Call it within a tokio runtime.
-///
-/// # Errors
-/// The directory cannot be created or written, or another process holds it.
-pub fn io(dir: &Path, tls: Option<Tls>) -> Result<Io, Fault> {
-    let disk = DataDir::open(dir)?;
-    Ok(Io { disk: Arc::new(disk), ..client_io(tls)? })
-}
 
 /// How often, and at what interval, [`open`] checks whether a data directory is still locked.
 const UNLOCK_POLLS: u32 = 100;
@@ -84,57 +76,10 @@ pub async fn open(dir: impl AsRef<Path>) -> Result<Node, Fault> {
 /// The I/O of a node that also runs tasks. `binary` is the path of an installed `cairn`, which runs as their shim.
 ///
 /// # Errors
-/// Those of [`io`]; the directory for tasks cannot be created; the system is not Linux.
+/// Those of [`io()`]; the directory for tasks cannot be created; the system is not Linux.
 pub fn io_with_tasks(dir: &Path, tls: Option<Tls>, binary: &Path) -> Result<Io, Fault> {
     let io = io(dir, tls)?;
     let settings = LauncherSettings { binary: Some(binary.into()), ..LauncherSettings::default() };
     let launcher = launcher_with(dir, settings)?.map_err(Fault::new)?;
     Ok(Io { launcher: Some(launcher), ..io })
-}
-
-/// How a node runs tasks.
-#[derive(Default)]
-#[cfg_attr(not(target_os = "linux"), allow(dead_code))]
-pub(crate) struct LauncherSettings {
-    /// The shim; by default this program.
-    pub(crate) binary: Option<PathBuf>,
-    pub(crate) ports: Option<RangeInclusive<u16>>,
-    pub(crate) authority: Option<PathBuf>,
-    pub(crate) task_user: Option<String>,
-    pub(crate) firecracker: FirecrackerConfig,
-}
-
-/// The launcher of a node whose data directory is `dir`.
-pub(crate) fn launcher(dir: &Path) -> Result<Arc<dyn Launcher>, Fault> {
-    launcher_with(dir, LauncherSettings::default())?.map_err(Fault::new)
-}
-
-/// Like [`launcher`]. The inner error is that of a wrong setting.
-#[cfg(target_os = "linux")]
-pub(crate) fn launcher_with(
-    dir: &Path,
-    settings: LauncherSettings,
-) -> Result<Result<Arc<dyn Launcher>, String>, Fault> {
-    let mut shims = shims(dir)?;
-    if let Some(binary) = settings.binary {
-        shims = shims.with_binary(binary);
-    }
-    if let Some(ports) = settings.ports {
-        shims = shims.with_port_range(ports);
-    }
-    if let Some(file) = settings.authority {
-        shims = shims.with_authority(file);
-    }
-    if let Some(user) = settings.task_user {
-        shims = match shims.with_task_user(&user) {
-            Ok(shims) => shims,
-            Err(why) => return Ok(Err(format!("task_user {user:?}: {why}"))),
-        };
-    }
-    Ok(shims.with_firecracker(settings.firecracker).map(|shims| Arc::new(shims) as _).map_err(|why| why.to_string()))
-}
-
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn launcher_with(_: &Path, _: LauncherSettings) -> Result<Result<Arc<dyn Launcher>, String>, Fault> {
-    Err(Fault::new("running tasks, services and VMs needs Linux"))
 }

@@ -17,7 +17,7 @@ mod file;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use cairn_drivers::FirecrackerConfig;
+use cairn_drivers::{FirecrackerConfig, node_io};
 use cairn_model::error::Fault;
 use cairn_model::ids::Address;
 use cairn_node::{Node, NodeBuilder, Origin};
@@ -25,7 +25,6 @@ use cairn_sdk::actor::{Application, Error, System, SystemBuilder};
 use cairn_sdk::connection::{self, Overrides};
 
 use self::file::{Embedded, Environment, File};
-use crate::os;
 
 /// A running release.
 pub struct Release {
@@ -172,13 +171,13 @@ async fn embed(embedded: &Embedded, firecracker: Option<FirecrackerConfig>, besi
         (None, Some(_)) => return Err(Error::invalid("embedded.cairn_path has no use without [firecracker]")),
         (None, None) => None,
     };
-    let mut io = os::io(&dir, None).map_err(invalid)?;
+    let mut io = node_io::io(&dir, None).map_err(invalid)?;
     if let Some((mut config, cairn)) = vms {
         for path in [&mut config.binary_path, &mut config.kernel_path, &mut config.rootfs_path].into_iter().flatten() {
             *path = beside.join(&path);
         }
-        let settings = os::LauncherSettings { binary: Some(cairn), firecracker: config, ..Default::default() };
-        io.launcher = Some(os::launcher_with(&dir, settings).map_err(invalid)?.map_err(Error::invalid)?);
+        let settings = node_io::LauncherSettings { binary: Some(cairn), firecracker: config, ..Default::default() };
+        io.launcher = Some(node_io::launcher_with(&dir, settings).map_err(invalid)?.map_err(Error::invalid)?);
     }
     NodeBuilder::new(io, listen).origin(origin).start().await.map_err(invalid)
 }

@@ -11,6 +11,7 @@
 //! | `storage` | the data directory, blobs, volumes and archives |
 //! | `source` | downloads and image registries |
 //! | `machine` | the configuration of another machine, over ssh |
+//! | `node_io` | a node's `Io` and its launcher, assembled from these parts |
 //!
 //! The first five need Linux, and are left out on macOS.
 //!
@@ -31,6 +32,7 @@ pub mod inspect;
 #[cfg(target_os = "linux")]
 mod launcher;
 pub mod machine;
+pub mod node_io;
 #[cfg(target_os = "linux")]
 mod overlay;
 #[cfg(target_os = "linux")]

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::Path;
 
 use cairn_cli::access::Access;
+use cairn_drivers::node_io;
 use cairn_drivers::storage::atomic;
 use cairn_model::error::{Context as _, Fault};
 use cairn_model::ids::Address;
@@ -146,7 +147,7 @@ impl Joining {
 pub(super) fn servers(origin: &Origin, data_dir: &Path) -> Result<Vec<Address>, Fault> {
     let mut servers = if let Origin::Join(seeds) = origin { seeds.clone() } else { Vec::new() };
     if data_dir.join(AUTHORITIES_FILE).exists() {
-        servers.extend(cairn_node::known_servers(&crate::os::io(data_dir, None)?)?);
+        servers.extend(cairn_node::known_servers(&node_io::io(data_dir, None)?)?);
     }
     Ok(servers)
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use cairn_cli::access::{Access, ServerTls};
 use cairn_cli::log;
 use cairn_cli::{Failure, tell};
+use cairn_drivers::node_io;
 use cairn_model::error::{Context, Fault};
 use cairn_model::history::History;
 use cairn_model::ids::Address;
@@ -30,7 +31,6 @@ use super::remembered::Remembered;
 use super::sealing::Sealing;
 use super::stopped::{check_no_tasks, leave_watchdog};
 use super::traces::Traces;
-use crate::os;
 
 /// How long a graceful shutdown may take, beyond `--stop-grace`, before the process exits anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -101,7 +101,9 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
     // A worker's credential takes the place of its token.
     let has_token = options.access.token_file.is_some()
         || options.joining.tokens.is_some()
-        || options.role == Role::Worker && data_dir.exists() && cairn_node::has_credential(&os::io(data_dir, None)?)?;
+        || options.role == Role::Worker
+            && data_dir.exists()
+            && cairn_node::has_credential(&node_io::io(data_dir, None)?)?;
     check_exposure(&options, has_token).map_err(Failure::usage)?;
     log::set_level(options.log_level.as_deref()).map_err(Failure::usage)?;
     let mut reloader = Reloader::default();
@@ -119,7 +121,7 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
         return Err(Failure::usage("a node with the role server runs no tasks: give otlp_logs to the workers"));
     }
     let program = program(data_dir, &options).map_err(Failure::usage)?;
-    let mut io = tokens.into_iter().fold(os::io(data_dir, tls)?, Io::with_tokens);
+    let mut io = tokens.into_iter().fold(node_io::io(data_dir, tls)?, Io::with_tokens);
     let _reloading = options.reloads.then(|| reloader.start(&io));
     if options.has_launcher {
         io.launcher = Some(launcher(data_dir, &options)?);
@@ -233,18 +235,18 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
 fn launcher(data_dir: &Path, options: &Options) -> Result<Arc<dyn Launcher>, Failure> {
     if options.role == Role::Server {
         // A server runs no tasks, but keeps blobs.
-        let launcher = os::launcher(data_dir)?;
+        let launcher = node_io::launcher(data_dir)?;
         check_no_tasks(&*launcher, data_dir).map_err(Failure::usage)?;
         return Ok(launcher);
     }
-    let settings = os::LauncherSettings {
+    let settings = node_io::LauncherSettings {
         binary: None,
         ports: options.service_ports.clone(),
         authority: options.access.tls_ca.clone(),
         task_user: options.task_user.clone(),
         firecracker: options.firecracker.clone(),
     };
-    os::launcher_with(data_dir, settings)?.map_err(Failure::Usage)
+    node_io::launcher_with(data_dir, settings)?.map_err(Failure::Usage)
 }
 
 fn program(data_dir: &Path, options: &Options) -> Result<Program, String> {

@@ -8,7 +8,7 @@ use cairn_cli::access::{Access, ServerTls};
 use cairn_cli::task::placement::{counted, counted_in_file};
 use cairn_cli::units::{Amount, bytes, cpu, factor, history, memory, port_range, quota, span, whole};
 use cairn_cli::{Failure, say};
-use cairn_drivers::FreshDir;
+use cairn_drivers::{FreshDir, node_io};
 use cairn_model::consensus::LOG_FILE;
 use cairn_model::error::{Context, Fault};
 use cairn_model::history::History;
@@ -35,7 +35,6 @@ use super::remembered::Remembered;
 use super::sealing::Sealing;
 use super::serve::{Options, serve};
 use super::traces::Traces;
-use crate::os;
 
 /// Headings of the options of `cairn start`.
 const CLUSTER: &str = "Cluster";
@@ -110,7 +109,7 @@ impl Init {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         // The member announces its real address when it starts.
         let address = "127.0.0.1:0".parse().expect("an address");
-        let identity = cairn_node::found(&os::io(&self.data_dir, None)?, &address).await?;
+        let identity = cairn_node::found(&node_io::io(&self.data_dir, None)?, &address).await?;
         say!(
             "founded cluster {}; start its first member, with its service or its --config, or by: cairn start --data-dir {}",
             identity.cluster.hex(),
@@ -134,8 +133,8 @@ impl Reset {
         if !self.data_dir.join(LOG_FILE).exists() {
             return Err(Failure::Refused(format!("{dir} holds no node of a cluster; nothing has changed")));
         }
-        let mut io = os::io(&self.data_dir, None)?;
-        let launcher = os::launcher(&self.data_dir)?;
+        let mut io = node_io::io(&self.data_dir, None)?;
+        let launcher = node_io::launcher(&self.data_dir)?;
         let volumes = launcher.volumes().len();
         io.launcher = Some(launcher);
         cairn_node::reset(&io).await?;

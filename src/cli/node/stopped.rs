@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cairn_cli::access::Access;
 use cairn_cli::{Failure, say};
+use cairn_drivers::node_io;
 use cairn_drivers::storage::data_dir::stays_in_use;
 use cairn_model::error::{Context, Fault};
 use cairn_model::io::Topology;
@@ -19,7 +20,6 @@ use cairn_sys::process::child;
 use clap::Args;
 
 use super::config::Config;
-use crate::os;
 
 /// How long killed attempts may take to end.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +38,7 @@ impl RunWatchdog {
         let what = || "read the watchdog's orders".to_owned();
         let watchdog: Watchdog =
             serde_json::from_str(&cairn_sys::read_text(Path::new("-")).context(what)?).context(what)?;
-        watchdog.run(self.access.client_io()?, &*os::launcher(&self.data_dir)?).await;
+        watchdog.run(self.access.client_io()?, &*node_io::launcher(&self.data_dir)?).await;
         Ok(())
     }
 }
@@ -95,7 +95,7 @@ impl StopTasks {
         // The node's user can write these files, so root must not follow what they say.
         #[cfg(target_os = "linux")]
         cairn_sys::process::become_owner_of(&data_dir).context(|| format!("become the owner of {dir}"))?;
-        let (launcher, what) = (os::launcher(&data_dir)?, || format!("stop the tasks in {dir}"));
+        let (launcher, what) = (node_io::launcher(&data_dir)?, || format!("stop the tasks in {dir}"));
         let running = launcher.list().context(what)?.into_iter().filter(|found| found.exit.is_none());
         let mut left: Vec<_> = running.map(|found| found.token).collect();
         let count = left.len();

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use age::x25519::Identity;
 use cairn_cli::units::{bytes_text, whole};
 use cairn_cli::{Connection, Failure, Output, output, tell};
+use cairn_drivers::node_io;
 use cairn_drivers::storage::bundle::{self, Blobs, Bundle};
 use cairn_drivers::storage::encrypted::{self, open_plain};
 use cairn_drivers::storage::user_files::open_seekable;
@@ -29,7 +30,6 @@ use serde_json::json;
 pub(crate) use self::directory::Directory;
 use self::file::{BackupFile, Encryption};
 pub(crate) use self::restic::ResticStorage;
-use crate::os;
 
 /// Bytes between two progress reports.
 const PROGRESS_BYTES: u64 = 64 << 20;
@@ -376,7 +376,7 @@ impl Snapshot {
                         return Err(Failure::Refused("--hold: a snapshot of etcd has no jobs to hold".into()));
                     }
                     Verified::Backup(checked) => {
-                        let (mut from, io) = (source.open_state(&identities)?, os::io(data_dir, None)?);
+                        let (mut from, io) = (source.open_state(&identities)?, node_io::io(data_dir, None)?);
                         let (identity, head, record) =
                             cairn_node::restore_with(&io, &mut from, advertise, skipped, *hold)?;
                         let what = || format!("restore the blobs; delete {} before you try again", data_dir.display());
@@ -400,7 +400,7 @@ impl Snapshot {
                             );
                         }
                         (
-                            cairn_node::restore_etcd(&os::io(data_dir, None)?, snapshot, advertise, skipped)?,
+                            cairn_node::restore_etcd(&node_io::io(data_dir, None)?, snapshot, advertise, skipped)?,
                             revision + skipped,
                             None,
                         )
