@@ -13,7 +13,6 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ("server", &["cairn-sys"]),
     ("jobs", &["cairn-state", "cairn-sys", "cairn-sdk"]),
     ("drivers", &["cairn-state", "cairn-raft", "cairn-sdk"]),
-    ("cli", &["cairn-state", "cairn-raft"]),
     ("compose", &["cairn-state", "cairn-sys", "cairn-sdk", "clap"]),
     ("operate", &["cairn-state", "cairn-raft", "cairn-drivers", "clap"]),
     ("node", &["cairn-drivers"]),
@@ -160,6 +159,21 @@ fn no_module_uses_a_higher_layer() {
             let Ok(inner) = path.strip_prefix(format!("crates/{name}/src")) else { continue };
             let lines = climbs(layers, inner.to_str().unwrap(), &text);
             assert!(lines.is_empty(), "{}: lines {lines:?} use a higher layer", path.display());
+        }
+    }
+}
+
+#[test]
+fn commands_that_call_a_cluster_do_not_know_the_node() {
+    for (path, text) in sources() {
+        let Ok(inner) = path.strip_prefix("crates/cli/src") else { continue };
+        // `log.rs` names the crates as targets of the log.
+        if ["node", "snapshot", "log.rs"].iter().any(|module| inner.starts_with(module)) {
+            continue;
+        }
+        for name in ["cairn_node", "cairn_raft", "cairn_state"] {
+            let found = code(&text).find(|(_, line)| line.contains(&format!("{name}::")));
+            assert!(found.is_none(), "{}: {found:?} uses {name}", path.display());
         }
     }
 }

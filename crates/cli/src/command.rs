@@ -1,19 +1,85 @@
-//! The commands that only call a cluster.
+//! All commands, with their descriptions and examples, and the code that each one runs.
 
-use clap::Subcommand;
+use clap::{CommandFactory as _, Parser, Subcommand};
 use futures_util::future::LocalBoxFuture;
 
 use crate::admin::{alarm, audit, auth, cluster, debug, namespace, secret, token, top, volume, worker};
 use crate::job::events;
+use crate::node::{credentials, setup, start, stopped};
+use crate::parse::called_as;
 use crate::store::{bench, kv, lease, lock};
 use crate::task::run;
-use crate::{Connection, Failure, actor, compose, job, store, task, vm, workflow};
+use crate::{Connection, Failure, actor, compose, generate, job, snapshot, store, task, vm, workflow};
 
-/// A parsed command of this crate.
+/// Runs services, jobs, VMs, durable workflows and actors on one machine or many, with an etcd-compatible store
+#[derive(Parser)]
+#[command(
+    name = "cairn",
+    display_name = called_as(),
+    version,
+    after_help = "Examples:\n  cairn dev\n  cairn kv put greeting hello\n  cairn run -- sh -c 'echo hello'\n  cairn cluster status\n\n\
+        Exit status:\n  0    done\n  1    refused or not found\n  2    invalid command line or configuration\n  \
+        3    not done: no member or no majority could be reached\n  4    the outcome is unknown\n  \
+        5    apply --check: something would change\n  6    apply, compose: a newer one has taken over\n  \
+        70   a node stopped itself because it could not continue safely\n  141  the reader of the output has gone"
+)]
+pub(crate) struct Cli {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
 #[derive(Subcommand)]
 #[command(defer = true)]
-#[allow(missing_docs, private_interfaces)] // comments on fields would be help texts, and only `run` reads the fields
-pub enum ClientCommand {
+pub(crate) enum Command {
+    /// Start a single node for development; its data is kept between runs
+    #[command(after_help = "Examples:\n  cairn dev\n  cairn dev --data-dir /tmp/cairn --listen 127.0.0.1:7500")]
+    Dev(start::Dev),
+    /// Write the configuration and the credentials of a cluster's machines, and a context for you
+    ///
+    /// Each server gets a folder, which --install copies to its /etc/cairn. Run this again to add a machine, or after you have replaced a token
+    /// or a key. To forget a machine, delete its folder first. A host on which another cluster answers is refused.
+    #[command(
+        after_help = "Examples:\n  cairn setup m1 --package cairn.deb --backup-to s3:https://s3.example.org/backups/cluster\n  \
+        cairn setup m1 m2 m3 --install\n  \
+        cairn setup w1 --role worker --package cairn.deb"
+    )]
+    Setup(setup::Setup),
+    /// Found a cluster in an empty data directory, and exit
+    ///
+    /// Run it once, as the user that runs the node. A service that starts without --bootstrap cannot found a second cluster by accident.
+    #[command(after_help = "Example:\n  cairn init --data-dir /var/lib/cairn")]
+    Init(start::Init),
+    /// Take a stopped node out of its cluster, and keep its volumes
+    ///
+    /// This stops the node's tasks and VMs, and renames its log and state. Afterwards the node can join a cluster, or a backup can be
+    /// restored into its data directory. It does not tell the cluster: remove a member with `cairn cluster remove` first.
+    #[command(after_help = "Example:\n  cairn reset --data-dir n2\n  cairn start --data-dir n2 --join 10.0.0.1:7400")]
+    Reset(start::Reset),
+    /// Start a node: found a cluster, join one, or restart a member
+    ///
+    /// The data directory holds the identity of a member, so --bootstrap and --join are needed only at its first start.
+    ///
+    /// Each option has a variable, such as CAIRN_START_KEYS_QUOTA=4Gi. A flag takes true or false, and a repeatable option a list with commas.
+    #[command(after_help = "Examples:\n  \
+        cairn start --data-dir n1 --listen 127.0.0.1:7400 --bootstrap\n  \
+        cairn start --data-dir n2 --listen 127.0.0.1:7401 --join 127.0.0.1:7400\n  \
+        cairn start --data-dir n2 --listen 127.0.0.1:7401\n  \
+        cairn start --data-dir w1 --listen 127.0.0.1:7410 --join 127.0.0.1:7400 --role worker\n  \
+        cairn start --config cairn.toml")]
+    Start(Box<start::Start>),
+    /// Stop the services and VMs that a stopped node has left running, as before a shutdown of the machine
+    ///
+    /// Each gets its kill signal, or its power button, and its whole grace. The package's unit cairn-tasks.service runs this at shutdown.
+    #[command(after_help = "Example:\n  cairn stop-tasks --data-dir n2")]
+    StopTasks(stopped::StopTasks),
+    /// List the tasks on this machine, or print their output, without the cluster
+    ///
+    /// It reads the node's data directory, so run it as root or as the node's user. The node may be running.
+    #[cfg(target_os = "linux")]
+    #[command(
+        after_help = "Examples:\n  cairn local-tasks --data-dir n2\n  cairn local-tasks --data-dir n2 --logs web/0"
+    )]
+    LocalTasks(crate::node::local::LocalTasks),
     /// Run a command as a task, print its output and exit with its status
     #[command(after_help = "Examples:\n  \
         cairn run -- sh -c 'echo hello; sleep 1; echo bye'\n  \
@@ -384,14 +450,49 @@ pub enum ClientCommand {
         #[command(subcommand)]
         command: debug::Debug,
     },
+    /// Save, check and restore backups
+    #[command(after_help = "Examples:\n  cairn snapshot save monday.backup\n  cairn snapshot status monday.backup\n  \
+        cairn snapshot restore monday.backup --data-dir n1")]
+    Snapshot {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: snapshot::Snapshot,
+    },
+    /// Create a certificate authority, a cluster token, a sealing key and node certificates
+    #[command(
+        after_help = "Examples:\n  cairn credentials n1.example 10.0.0.1\n  cairn credentials n2.example 10.0.0.2\n\n\
+        The authority, the token and the sealing key in the directory are reused, so that all nodes share them."
+    )]
+    Credentials(credentials::Credentials),
+    /// Generate shell completions, manual pages and the schema of job files
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  source <(cairn generate completions bash)\n  cairn generate man ~/.local/share/man/man1"
+    )]
+    Generate(generate::Generate),
+    /// Report the instances of a stopped node until it is back; started by the node
+    #[command(hide = true)]
+    Watchdog(stopped::RunWatchdog),
+    /// Execute a command that is killed when its parent process dies; started by `lock`
+    #[command(hide = true)]
+    Beside {
+        /// Process id of the parent
+        parent: i32,
+        /// Command and arguments
+        #[arg(last = true, required = true)]
+        command: Vec<String>,
+    },
 }
 
-impl ClientCommand {
+impl Command {
     /// Whether it continues when its output is closed. Its exit status then ignores the output.
-    pub fn outlives_output(&self) -> bool {
+    pub(crate) fn outlives_output(&self) -> bool {
         matches!(
             self,
-            Self::Run { .. }
+            Self::Dev(_)
+                | Self::Start(_)
+                | Self::Run { .. }
                 | Self::Lock { .. }
                 | Self::Elect { .. }
                 | Self::Lease { command: lease::Lease::KeepAlive { .. }, .. }
@@ -399,9 +500,17 @@ impl ClientCommand {
     }
 
     /// Runs it, and returns the exit status. `needs` is printed after a denied permission.
-    pub fn run(self, needs: &str) -> LocalBoxFuture<'_, Result<i32, Failure>> {
+    pub(crate) fn run(self, needs: &str) -> LocalBoxFuture<'_, Result<i32, Failure>> {
         Box::pin(async move {
             let status = match self {
+                Self::Dev(dev) => dev.run().await.map(|()| 0),
+                Self::Setup(setup) => setup.run().await.map(|()| 0),
+                Self::Init(init) => init.run().await.map(|()| 0),
+                Self::Reset(reset) => reset.run().await.map(|()| 0),
+                Self::Start(start) => start.run().await.map(|()| 0),
+                Self::StopTasks(stop) => stop.run().await.map(|()| 0),
+                #[cfg(target_os = "linux")]
+                Self::LocalTasks(local) => local.run().map(|()| 0),
                 Self::Run { connection, spec } => run::run(&connection, &spec, needs).await,
                 Self::Task { connection, command } => command.run(&connection).await,
                 Self::Apply { apply, connection } => apply.run(&connection).await,
@@ -437,6 +546,11 @@ impl ClientCommand {
                 Self::Bench { connection, load } => load.run(&connection).await.map(|()| 0),
                 Self::Cluster { connection, command } => command.run(&connection).await,
                 Self::Debug { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Snapshot { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Credentials(credentials) => credentials.run().map(|()| 0),
+                Self::Generate(generate) => generate.run(Cli::command()).map(|()| 0),
+                Self::Watchdog(watchdog) => watchdog.run().await.map(|()| 0),
+                Self::Beside { .. } => unreachable!("handled before the runtime was made"),
             };
             crate::package::pull::discard_layers();
             status

@@ -38,11 +38,6 @@ pub fn revision(text: &str) -> Result<i64, String> {
     whole("revision", 0..=i64::MAX.cast_unsigned())(text)
 }
 
-/// The id of a member or a worker.
-pub fn member(text: &str) -> Result<NodeId, String> {
-    whole("member id", 1..=u64::MAX)(text).map(NodeId)
-}
-
 /// Returns a parser for a lease TTL: whole seconds, from `least` to `LEASE_TTL_MAX`.
 pub fn ttl(least: Duration) -> impl Fn(&str) -> Result<Duration, String> + Clone + Send + Sync + 'static {
     move |text| {

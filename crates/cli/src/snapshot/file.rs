@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use cairn_cli::Failure;
-use cairn_cli::units::bytes_text;
 use cairn_drivers::storage::encrypted::{self, Encrypting, Recipient};
 use cairn_drivers::storage::user_files::{NewFile, free_if_shared};
 use cairn_model::error::{Context as _, Fault};
 use clap::Args;
 
 use super::{Checked, check};
+use crate::Failure;
+use crate::units::bytes_text;
 
 #[derive(Args)]
 pub struct Encryption {

@@ -11,8 +11,6 @@ use std::io::{Cursor, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use age::x25519::Identity;
-use cairn_cli::units::{bytes_text, whole};
-use cairn_cli::{Connection, Failure, Output, output, tell};
 use cairn_drivers::node_io;
 use cairn_drivers::storage::bundle::{self, Blobs, Bundle};
 use cairn_drivers::storage::encrypted::{self, open_plain};
@@ -30,6 +28,9 @@ use serde_json::json;
 pub(crate) use self::directory::Directory;
 use self::file::{BackupFile, Encryption};
 pub(crate) use self::restic::ResticStorage;
+use crate::admin::maintenance::MaintainServers;
+use crate::units::{bytes_text, whole};
+use crate::{Connection, Failure, Output, output};
 
 /// Bytes between two progress reports.
 const PROGRESS_BYTES: u64 = 64 << 20;
@@ -67,7 +68,7 @@ pub enum Snapshot {
     ///
     /// Each server does this daily by itself, and reads a share of the stored data. Ctrl-C only stops waiting.
     #[command(after_help = "Examples:\n  cairn snapshot maintain\n  cairn snapshot maintain --read-all")]
-    Maintain(cairn_cli::MaintainServers),
+    Maintain(MaintainServers),
     /// Verify a backup or a snapshot of etcd, and print its revision and size
     #[command(after_help = "Example:\n  cairn snapshot status monday.backup -o json")]
     Status {

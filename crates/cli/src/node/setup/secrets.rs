@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use cairn_cli::say;
 use cairn_drivers::storage::repository::Repository;
 use cairn_drivers::storage::sealing::AgeKeys;
 use cairn_drivers::storage::user_files;
@@ -16,9 +15,9 @@ use cairn_model::rules::repository::address;
 use cairn_sys::access::read;
 
 use super::repository;
-use crate::cli::node::config::Config;
-use crate::cli::node::credentials::{CERTIFICATE_DAYS, Directory, check_host, random_secret};
-use crate::cli::node::start::{Role, Start};
+use crate::node::config::Config;
+use crate::node::credentials::{CERTIFICATE_DAYS, Directory, check_host, random_secret};
+use crate::node::start::{Role, Start};
 
 const PORT: u16 = 7400;
 pub(super) const CONFIGURATION: &str = "cairn.toml";

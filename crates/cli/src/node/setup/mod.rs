@@ -11,7 +11,6 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cairn_cli::{Failure, context, say, tell};
 use cairn_model::error::{Context, Fault};
 use cairn_model::ids::Address;
 use cairn_model::proto::v1::CreateToken;
@@ -25,6 +24,7 @@ use self::known::Known;
 use self::secrets::{CONFIGURATION, Secrets, check_machine, worker_configuration};
 use super::credentials::Directory;
 use super::start::Role;
+use crate::{Failure, context};
 
 /// Servers that have just been started need a few seconds to form their cluster.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);

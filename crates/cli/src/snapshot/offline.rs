@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use cairn_cli::{Failure, Output, output, say, tell};
 use cairn_drivers::DataDir;
 use cairn_drivers::FreshDir;
 use cairn_drivers::storage::{bundle, user_files};
@@ -18,6 +17,7 @@ use serde_json::json;
 
 use super::file::{BackupFile, Encryption};
 use super::{Source, Verified};
+use crate::{Failure, Output, output};
 
 const REMEDY: &str =
     "The backup can be restored. To correct its cluster's jobs, runs and objects: cairn cluster repair";

@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use cairn_cli::{say, tell};
 use cairn_drivers::machine::{CONFIG_DIR, DATA_DIR, Found, Machine};
 use cairn_model::error::{Context, Fault};
 use cairn_sys::access::read;
 
 use super::known::Known;
 use super::secrets::{CONFIGURATION, SEALING_KEY, Secrets, files_of, has_all_keys};
-use crate::cli::node::config::Config;
-use crate::cli::node::start::Role;
+use crate::node::config::Config;
+use crate::node::start::Role;
 
 /// The Debian packages that backups need, and those that containers and their networks need too.
 const FOR_SERVERS: [&str; 1] = ["restic"];

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn_cli::units::{Amount, span};
 use cairn_drivers::storage::encrypted::{self, Recipient};
 use cairn_drivers::storage::repository::Repository;
 use cairn_drivers::storage::restic::Interrupt;
@@ -19,7 +18,8 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::config::Config;
-use crate::cli::snapshot::{Directory, ResticStorage};
+use crate::snapshot::{Directory, ResticStorage};
+use crate::units::{Amount, span};
 
 /// A file's name has whole seconds.
 const EVERY: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 24 * 3_600);

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::path::Path;
 
-use cairn_cli::access::Access;
 use cairn_drivers::node_io;
 use cairn_drivers::storage::atomic;
 use cairn_model::error::{Context as _, Fault};
@@ -16,6 +15,8 @@ use cairn_sys::access::read;
 use cairn_sys::{ConnectionFailure, Tls};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+
+use crate::access::Access;
 
 /// In the data directory: the id and the pins of each recent join token, without its secret. They count only once,
 /// because the servers' CAs may have changed since.

@@ -4,14 +4,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cairn_cli::access::{Access, ServerTls};
-use cairn_cli::log;
 use cairn_model::error::{Context, Fault, NOTICE};
 use cairn_model::io::{Io, TaskHandle, Tokens, Worker, own};
 use cairn_sys::access::read;
 use cairn_sys::{Flaw, Tls};
 
 use super::config::Config;
+use crate::access::{Access, ServerTls};
+use crate::log;
 
 /// Interval between polls of the files. Comparing their contents also detects a retargeted symlink.
 const PERIOD: Duration = Duration::from_secs(1);

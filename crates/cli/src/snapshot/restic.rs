@@ -10,7 +10,6 @@
 
 use std::path::{Path, PathBuf};
 
-use cairn_cli::Failure;
 use cairn_drivers::FreshDir;
 use cairn_drivers::storage::encrypted::Recipient;
 use cairn_drivers::storage::repository::{self, Repository};
@@ -24,6 +23,7 @@ use cairn_sdk::client::Client;
 use super::blobs;
 use super::directory::SCRATCH;
 use super::file::BackupFile;
+use crate::Failure;
 
 pub(super) const STATE: &str = "0-state.age";
 pub(super) const BLOB: &str = "blob-";

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use cairn_cli::{say, tell};
 use cairn_drivers::storage::repository::Repository;
 use cairn_drivers::storage::restic;
 use cairn_model::io::restic::Result;

@@ -4,10 +4,6 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn_cli::access::{Access, ServerTls};
-use cairn_cli::task::placement::{counted, counted_in_file};
-use cairn_cli::units::{Amount, bytes, cpu, factor, history, memory, port_range, quota, span, whole};
-use cairn_cli::{Failure, say};
 use cairn_drivers::{FreshDir, node_io};
 use cairn_model::consensus::LOG_FILE;
 use cairn_model::error::{Context, Fault};
@@ -35,6 +31,10 @@ use super::remembered::Remembered;
 use super::sealing::Sealing;
 use super::serve::{Options, serve};
 use super::traces::Traces;
+use crate::Failure;
+use crate::access::{Access, ServerTls};
+use crate::task::placement::{counted, counted_in_file};
+use crate::units::{Amount, bytes, cpu, factor, history, memory, port_range, quota, span, whole};
 
 /// Headings of the options of `cairn start`.
 const CLUSTER: &str = "Cluster";
@@ -416,9 +416,7 @@ fn default_dir() -> Result<PathBuf, Fault> {
 impl Start {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         if super::variables::is_among(&Vec::from_iter(std::env::args_os()), "join-token") {
-            cairn_cli::tell!(
-                "warning: tasks can read --join-token, and use it until it expires; prefer CAIRN_JOIN_TOKEN"
-            );
+            tell!("warning: tasks can read --join-token, and use it until it expires; prefer CAIRN_JOIN_TOKEN");
         }
         let (data_dir, role, options) = self.resolve().map_err(Failure::usage)?;
         serve(&data_dir, options, |node| {
@@ -547,7 +545,7 @@ impl Start {
                 && std::env::var_os(variable).is_some_and(|value| value == *given)
             {
                 let (given, configured) = (given.display(), configured.display());
-                cairn_cli::tell!(
+                tell!(
                     "warning: {variable}={given} replaces the file's {key}, {configured}; to use that, unset {variable}"
                 );
             }

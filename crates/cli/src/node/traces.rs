@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 
-use cairn_cli::Failure;
 use cairn_model::ids::Address;
 use cairn_model::io::{Channel, Network as _};
 use cairn_sys::{Sockets, Tls, access};
 use clap::Args;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use tower::ServiceExt as _;
+
+use crate::Failure;
 
 /// What gRPC's servers accept by default.
 const HEADERS_BYTES_MAX: usize = 8 * 1024;

@@ -4,8 +4,6 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn_cli::access::Access;
-use cairn_cli::{Failure, say};
 use cairn_drivers::node_io;
 use cairn_drivers::storage::data_dir::stays_in_use;
 use cairn_model::error::{Context, Fault};
@@ -20,6 +18,8 @@ use cairn_sys::process::child;
 use clap::Args;
 
 use super::config::Config;
+use crate::Failure;
+use crate::access::Access;
 
 /// How long killed attempts may take to end.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);

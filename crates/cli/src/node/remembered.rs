@@ -5,7 +5,6 @@
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use cairn_cli::units::bytes_text;
 use cairn_drivers::storage::atomic;
 use cairn_jobs::worker::{NAME, check_name};
 use cairn_model::error::{Context, Fault};
@@ -15,6 +14,8 @@ use cairn_model::rules::scheduling::check_counted;
 use cairn_model::rules::worker::check_features;
 use cairn_worker::Offer;
 use serde::{Deserialize, Serialize};
+
+use crate::units::bytes_text;
 
 /// In the data directory.
 const FILE: &str = "options.json";

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use cairn_cli::units::span;
 use cairn_model::ids::Address;
 use cairn_model::limits::STOP_GRACE;
 use cairn_node::NodeBuilder;
 use clap::Args;
+
+use crate::units::span;
 
 #[derive(Args, Debug)]
 pub struct Objects {

@@ -3,8 +3,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use cairn_cli::units::bytes_text;
-use cairn_cli::{Connection, Failure, tell};
 use cairn_drivers::storage::{bundle, user_files};
 use cairn_drivers::{DataDir, FreshDir};
 use cairn_model::error::Context as _;
@@ -16,6 +14,8 @@ use cairn_sdk::client::{Client, ClientError};
 
 use super::file::{BackupFile, Encryption};
 use super::{PROGRESS_BYTES, download, print, unusable};
+use crate::units::bytes_text;
+use crate::{Connection, Failure};
 
 pub(super) async fn save(
     connection: &Connection,

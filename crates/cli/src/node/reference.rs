@@ -10,7 +10,7 @@ use super::start::Start;
 
 const HEAD: &str = r#"# Configuration
 
-<!-- Generated from src/cli/node: UPDATE_GOLDENFILES=1 cargo test --features sim --lib -->
+<!-- Generated from crates/cli/src/node: UPDATE_GOLDENFILES=1 cargo test -p cairn-cli -->
 
 A node takes its options from the command line, from variables, or from a file. These three set the same quota:
 
@@ -93,6 +93,6 @@ fn the_manual_has_every_option_and_key() {
         page += &format!("\n## {heading}\n\n| option | key | default | meaning |\n|---|---|---|---|\n{rows}");
     }
     page += TAIL;
-    let mut mint = goldenfile::Mint::new("docs/reference");
+    let mut mint = goldenfile::Mint::new("../../docs/reference");
     mint.new_goldenfile("configuration.md").unwrap().write_all(page.as_bytes()).unwrap();
 }

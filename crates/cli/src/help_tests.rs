@@ -1,10 +1,10 @@
 //! The help of every command: its size, its order and its examples.
 
-use cairn_cli::help::{self, CONNECTION, WIDTH};
-use cairn_cli::parse::{build_all, negatives_are_values, parse};
 use clap::{Arg, Command, CommandFactory as _};
 
-use super::Cli;
+use crate::command::Cli;
+use crate::help::{self, CONNECTION, WIDTH};
+use crate::parse::{build_all, negatives_are_values, parse};
 
 /// The lines of a screen.
 const HEIGHT: usize = 40;

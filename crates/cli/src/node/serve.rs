@@ -5,9 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_cli::access::{Access, ServerTls};
-use cairn_cli::log;
-use cairn_cli::{Failure, tell};
 use cairn_drivers::node_io;
 use cairn_model::error::{Context, Fault};
 use cairn_model::history::History;
@@ -31,6 +28,8 @@ use super::remembered::Remembered;
 use super::sealing::Sealing;
 use super::stopped::{check_no_tasks, leave_watchdog};
 use super::traces::Traces;
+use crate::access::{Access, ServerTls};
+use crate::{Failure, log};
 
 /// How long a graceful shutdown may take, beyond `--stop-grace`, before the process exits anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,7 +84,7 @@ pub struct Options {
 
 /// Runs a node until a signal shuts it down gracefully; a second signal ends the process at once.
 pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl FnOnce(&Node)) -> Result<(), Failure> {
-    cairn_cli::start_logging();
+    log::start_logging();
     cairn_sys::raise_file_limit();
     if options.joining.is_worker() && options.server_tls.is_none() {
         let servers = joining::servers(&options.origin, data_dir)?;

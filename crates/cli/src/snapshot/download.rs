@@ -4,8 +4,6 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use age::x25519::Identity;
-use cairn_cli::units::{past_time, time_text};
-use cairn_cli::{Output, tell};
 use cairn_drivers::FreshDir;
 use cairn_drivers::storage::repository::{self, Repository};
 use cairn_drivers::storage::restic::{self, Program, failure};
@@ -22,6 +20,8 @@ use clap::Args;
 use super::file::BackupFile;
 use super::print;
 use super::restic::{BLOB, MISSING, STATE};
+use crate::Output;
+use crate::units::{past_time, time_text};
 
 #[derive(Args)]
 pub struct Download {

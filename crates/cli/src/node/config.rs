@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use cairn_cli::units::Amount;
 use cairn_drivers::FirecrackerConfig;
 use cairn_model::error::{Context, Fault};
 use cairn_sys::access;
 use serde::Deserialize;
 
 use super::start::Role;
+use crate::units::Amount;
 
 /// The keys of `cairn.toml`. An unknown key is an error.
 #[derive(Debug, Default, Deserialize, PartialEq)]
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn the_packaged_sample_is_valid_with_all_its_keys() {
-        let sample = include_str!("../../../packaging/cairn.toml").lines().filter(|line| !line.starts_with("# "));
+        let sample = include_str!("../../../../packaging/cairn.toml").lines().filter(|line| !line.starts_with("# "));
         let config =
             Config::parse("sample", &sample.map(|line| line.trim_start_matches('#')).collect::<Vec<_>>().join("\n"))
                 .unwrap();

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use cairn_cli::{Failure, Output, output};
 use cairn_drivers::inspect::{self, LocalAttempt, State};
 use cairn_model::error::Context;
 use clap::Args;
 
 use super::config::Config;
+use crate::{Failure, Output, output};
 
 // Options of `cairn local-tasks`. With a doc comment, clap would take the command to have no long help.
 #[derive(Args)]

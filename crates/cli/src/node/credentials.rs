@@ -2,8 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use cairn_cli::units::whole;
-use cairn_cli::{Failure, say, tell};
 use cairn_drivers::storage::sealing::AgeKeys;
 use cairn_model::error::{Context, Fault};
 use cairn_model::io::Tokens;
@@ -13,6 +11,9 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     date_time_ymd,
 };
+
+use crate::Failure;
+use crate::units::whole;
 
 /// Options of `cairn credentials`.
 #[derive(Args)]
