@@ -3,6 +3,7 @@
 use cairn_sys::process::child;
 
 use crate::command::{Cli, Command};
+use crate::node::start::Start;
 use crate::node::variables::Variables;
 use crate::parse::{Parsed, parse};
 use crate::{failure, help, output, shim};
@@ -17,7 +18,7 @@ fn parse_arguments() -> Result<Parsed<Cli>, clap::Error> {
     if !matches!(parsed.cli.command, Command::Start(_)) {
         return Ok(parsed);
     }
-    let Variables { words, off, unknown } = Variables::read(std::env::vars_os(), &given)?;
+    let Variables { words, off, unknown } = Variables::read::<Start>(std::env::vars_os(), &given)?;
     for name in unknown {
         tell!("warning: {name} is the variable of no option, and is ignored; see: cairn start --help");
     }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 pub use cairn_jobs::units::{Amount, bytes, cpu, memory, signal, span, span_or_off, whole};
 use cairn_model::history::History;
-use cairn_model::ids::NodeId;
 use cairn_model::limits::{LEASE_TTL_MAX, OVERCOMMIT_MAX};
 use cairn_model::rules::namespace;
 
@@ -127,9 +126,9 @@ mod tests {
         assert!(quota("0").is_err() && quota("0Mi").is_err() && quota("much").is_err());
         assert_eq!((history("all"), history("500")), (Ok(History::All), Ok(History::Revisions(500))));
         assert_eq!(history("24h"), Ok(History::Age(Duration::from_secs(86_400))));
-        assert_eq!((revision("0"), member("7")), (Ok(0), Ok(NodeId(7))));
+        assert_eq!(revision("0"), Ok(0));
         assert!(revision("9223372036854775808").unwrap_err().ends_with("from 0 to 9223372036854775807"));
-        assert!(revision("-1").is_err() && revision("x").is_err() && member("0").is_err());
+        assert!(revision("-1").is_err() && revision("x").is_err());
         assert!(whole::<u8>("port", 0..=1000)("256").is_err(), "it has no room");
         let lease = ttl(Duration::from_secs(2));
         assert_eq!((lease("60"), lease("5m")), (Ok(Duration::from_secs(60)), Ok(Duration::from_secs(300))));

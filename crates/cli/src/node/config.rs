@@ -6,10 +6,32 @@ use std::path::{Path, PathBuf};
 use cairn_drivers::FirecrackerConfig;
 use cairn_model::error::{Context, Fault};
 use cairn_sys::access;
+use clap::ValueEnum;
 use serde::Deserialize;
 
-use super::start::Role;
 use crate::units::Amount;
+
+/// The role of a node in its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Replicates the state, can vote, and runs no tasks
+    Server,
+    /// Runs tasks and keeps no state
+    Worker,
+    /// Replicates the state, can vote, and runs tasks
+    Both,
+}
+
+impl From<Role> for cairn_node::Role {
+    fn from(role: Role) -> Self {
+        match role {
+            Role::Server => Self::Server,
+            Role::Worker => Self::Worker,
+            Role::Both => Self::Both,
+        }
+    }
+}
 
 /// The keys of `cairn.toml`. An unknown key is an error.
 #[derive(Debug, Default, Deserialize, PartialEq)]

@@ -20,11 +20,10 @@ use cairn_raft::log::RETIRED;
 use cairn_raft::tail::Retention;
 use cairn_state::format;
 use cairn_worker::{Offer, WorkerConfig};
-use clap::{Args, FromArgMatches, ValueEnum};
-use serde::Deserialize;
+use clap::{Args, FromArgMatches};
 
 use super::backups::Backups;
-use super::config::Config;
+use super::config::{Config, Role};
 use super::joining::Joining;
 use super::objects::Objects;
 use super::remembered::Remembered;
@@ -41,28 +40,6 @@ const CLUSTER: &str = "Cluster";
 const SECURITY: &str = "Security";
 const STORAGE: &str = "Storage";
 const TASKS: &str = "Tasks";
-
-/// The role of a node in its cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// Replicates the state, can vote, and runs no tasks
-    Server,
-    /// Runs tasks and keeps no state
-    Worker,
-    /// Replicates the state, can vote, and runs tasks
-    Both,
-}
-
-impl From<Role> for cairn_node::Role {
-    fn from(role: Role) -> Self {
-        match role {
-            Role::Server => Self::Server,
-            Role::Worker => Self::Worker,
-            Role::Both => Self::Both,
-        }
-    }
-}
 
 /// Options of `cairn dev`.
 #[derive(Args)]

@@ -9,9 +9,7 @@ use std::ffi::OsString;
 use cairn_model::rules::task::START_VARIABLES;
 use clap::builder::{BoolishValueParser, TypedValueParser as _};
 use clap::error::ErrorKind;
-use clap::{Arg, ArgAction, Args as _, Command};
-
-use super::start::Start;
+use clap::{Arg, ArgAction, Args, Command};
 
 /// What the environment adds to a command line.
 #[derive(Debug, Default, PartialEq)]
@@ -41,18 +39,18 @@ pub fn is_among(words: &[OsString], long: &str) -> bool {
 }
 
 impl Variables {
-    /// Reads the variables of the options that the command line `given` lacks. An empty one counts as unset.
+    /// Reads the variables of the `Options` that the command line `given` lacks. An empty one counts as unset.
     ///
     /// # Errors
     /// A value is invalid.
-    pub fn read(
+    pub fn read<Options: Args>(
         environment: impl Iterator<Item = (OsString, OsString)>,
         given: &[OsString],
     ) -> Result<Self, clap::Error> {
         let named = environment.filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
         let mut set: BTreeMap<_, _> =
             named.filter(|(name, value)| name.starts_with(START_VARIABLES) && !value.is_empty()).collect();
-        let command = Start::augment_args(Command::new("start")).no_binary_name(true);
+        let command = Options::augment_args(Command::new("start")).no_binary_name(true);
         let mut found = Self::default();
         for option in command.get_arguments() {
             let Some(long) = option.get_long() else { continue };
@@ -87,10 +85,12 @@ impl Variables {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::start::Start;
 
     fn read(variables: &[(&str, &str)], given: &[&str]) -> Result<Variables, String> {
         let environment = variables.iter().map(|(name, value)| (format!("CAIRN_{name}").into(), value.into()));
-        Variables::read(environment, &Vec::from_iter(given.iter().map(OsString::from))).map_err(|it| it.to_string())
+        Variables::read::<Start>(environment, &Vec::from_iter(given.iter().map(OsString::from)))
+            .map_err(|it| it.to_string())
     }
 
     #[test]

@@ -13,7 +13,7 @@ use cairn_node::salvage::blobs_of_backup;
 use cairn_sdk::client::{Client, ClientError};
 
 use super::file::{BackupFile, Encryption};
-use super::{PROGRESS_BYTES, download, print, unusable};
+use super::{PROGRESS_BYTES, print, receive_state, unusable};
 use crate::units::bytes_text;
 use crate::{Connection, Failure};
 
@@ -67,7 +67,7 @@ pub(super) async fn add_state(
     let what = || "read the saved state".into();
     let mut state = BackupFile::create(&path, &[])?;
     state.spared = to.spared;
-    let bytes = download(client, serializable, &mut state).await?;
+    let bytes = receive_state(client, serializable, &mut state).await?;
     // Its copy in the backup, and the database that is made of it.
     state.check_room(3 * bytes)?;
     to.write(&head(state.finish()?.bytes))?;

@@ -10,7 +10,7 @@ use cairn_node::backups::Archive;
 use cairn_sdk::client::Client;
 
 use super::file::BackupFile;
-use super::{blobs, download};
+use super::{blobs, receive_state};
 
 /// In the data directory, because the state is not encrypted there.
 pub(super) const SCRATCH: &str = "backup.tmp";
@@ -37,7 +37,7 @@ impl Archive for Directory {
             let scratch = FreshDir::at(self.data_dir.join(SCRATCH)).context(|| "prepare a backup".into())?;
             blobs::write(client, false, &mut file, scratch.path()).await
         } else {
-            download(client, false, &mut file).await.map(drop)
+            receive_state(client, false, &mut file).await.map(drop)
         };
         written.map_err(|failure| Fault::new(failure.to_string()))?;
         let Some(lacks) = file.finish()?.lacks() else { return Ok(()) };

@@ -323,7 +323,7 @@ fn print_etcd(file: &Path, contents: Contents, output: Output) {
     output::told(output, &document, &row, words);
 }
 
-async fn download(client: &Client, serializable: bool, file: &mut BackupFile<'_>) -> Result<u64, Failure> {
+async fn receive_state(client: &Client, serializable: bool, file: &mut BackupFile<'_>) -> Result<u64, Failure> {
     let mut backup = client.backup(serializable).await.inspect_err(|error| {
         if !serializable && matches!(error, ClientError::Unavailable(_)) {
             tell!("a backup needs a quorum; --serializable saves the replica of one member without it");
@@ -351,7 +351,7 @@ impl Snapshot {
             }
             Self::Save { file, serializable, encryption, with_blobs: false } => {
                 let mut backup = BackupFile::create(file, &encryption.recipients()?)?;
-                download(&connection.client()?, *serializable, &mut backup).await?;
+                receive_state(&connection.client()?, *serializable, &mut backup).await?;
                 print(file, &backup.finish()?, connection.output);
             }
             Self::Download(download) => download.run(connection.output)?,

@@ -9,8 +9,7 @@ use cairn_sys::access::read;
 
 use super::known::Known;
 use super::secrets::{CONFIGURATION, SEALING_KEY, Secrets, files_of, has_all_keys};
-use crate::node::config::Config;
-use crate::node::start::Role;
+use crate::node::config::{Config, Role};
 
 /// The Debian packages that backups need, and those that containers and their networks need too.
 const FOR_SERVERS: [&str; 1] = ["restic"];

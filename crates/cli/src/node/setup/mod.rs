@@ -22,8 +22,8 @@ use clap::Args;
 use self::install::Target;
 use self::known::Known;
 use self::secrets::{CONFIGURATION, Secrets, check_machine, worker_configuration};
+use super::config::Role;
 use super::credentials::Directory;
-use super::start::Role;
 use crate::{Failure, context};
 
 /// Servers that have just been started need a few seconds to form their cluster.

@@ -15,9 +15,9 @@ use cairn_model::rules::repository::address;
 use cairn_sys::access::read;
 
 use super::repository;
-use crate::node::config::Config;
+use crate::node::config::{Config, Role};
 use crate::node::credentials::{CERTIFICATE_DAYS, Directory, check_host, random_secret};
-use crate::node::start::{Role, Start};
+use crate::node::start::Start;
 
 const PORT: u16 = 7400;
 pub(super) const CONFIGURATION: &str = "cairn.toml";
