@@ -27,25 +27,31 @@ const kindOf = (spec) => (guestOf(spec) ? "virtual machine" : spec.service ? "se
 const wantedOf = (job, spec) => (spec.service?.on_all_workers ? job.status?.wanted : spec.service?.count) ?? 0;
 
 /** @param {JobSummary} summary */
-function stateOf({ job, spec, run, healthy = 0 }) {
+function stateOf({ job, run, service_state }) {
+  if (service_state) return service_state;
   if (job.stopped) return "stopped";
   if (job.paused) return "paused";
   const phases = run?.steps.map(({ phase }) => word(phase)) ?? [];
   if (phases.includes("pending") && !phases.includes("running")) return "waiting";
-  if (!spec.service) return run ? word(run.phase) : "scheduled";
-  if (!spec.service.on_all_workers && !spec.service.count) return "scaled to 0";
-  if (awaitsPromotion(job, spec)) return "canary";
-  if (job.good_version !== job.version) return job.good_version ? "updating" : "starting";
-  if (!healthy) return "down";
-  return healthy < wantedOf(job, spec) ? "degraded" : "healthy";
+  return run ? word(run.phase) : "scheduled";
 }
+
+/**
+ * A paused service keeps its instances, so the pause stands beside its state.
+ * @param {JobSummary} summary
+ */
+const pauseOf = ({ job, spec }) => (spec.service && job.paused && !job.stopped ? "paused" : "");
+
+/** @param {JobSummary} summary */
+const stateCell = (summary) => [state(stateOf(summary)), pauseOf(summary) && [" ", state(pauseOf(summary))]];
 
 /** @param {string} name */
 export async function getJob(name) {
-  const { job, versions = [], runs = [], instances = [], volume, next_ms } = await query("get_job", { name });
+  const reply = await query("get_job", { name });
+  const { job, versions = [], runs = [], instances = [], volume, next_ms, service_state } = reply;
   const newest = versions.at(-1);
   if (!job || !newest) throw new Error(`There is no job ${name}.`);
-  return { job, spec: newest.spec, versions, runs, instances, volume, next_ms };
+  return { job, spec: newest.spec, versions, runs, instances, volume, next_ms, service_state };
 }
 
 export async function allJobs() {
@@ -67,7 +73,7 @@ export async function jobs(params, overview) {
   if (params.name) return jobPage(params.name, params, overview);
   const all = (await allJobs()).filter(({ spec }) => !guestOf(spec));
   const { shown, head, foot } = select({ page: "jobs", params, noun: "job" }, all, (it) => [
-    `${it.job.name} ${kindOf(it.spec)} ${problemsOf(overview, "job", it.job.name)[0]?.text ?? ""}`,
+    `${it.job.name} ${kindOf(it.spec)} ${pauseOf(it)} ${problemsOf(overview, "job", it.job.name)[0]?.text ?? ""}`,
     stateOf(it),
   ]);
   const rows = shown.map((summary) => {
@@ -75,7 +81,7 @@ export async function jobs(params, overview) {
     return [
       link(job.name, "jobs", { name: job.name }),
       kindOf(spec),
-      state(stateOf(summary)),
+      stateCell(summary),
       spec.service && `${healthy} of ${wantedOf(job, spec)}`,
       job.version,
       h("span", { class: "bad" }, problemsOf(overview, "job", job.name)[0]?.text.slice(`Job ${job.name} `.length)),
@@ -95,12 +101,12 @@ export async function jobs(params, overview) {
  * @returns {Promise<Shown>}
  */
 async function jobPage(name, params, overview) {
-  const { job, spec, versions, runs, instances, next_ms } = await getJob(name);
+  const { job, spec, versions, runs, instances, next_ms, service_state } = await getJob(name);
   const healthy = instances.filter((task) => health(task) === "healthy");
   const head = [
     alarms(problemsOf(overview, guestOf(spec) ? "vm" : "job", name)),
     facts({
-      State: state(stateOf({ job, spec, run: runs.at(-1), healthy: healthy.length })),
+      State: stateCell({ job, spec, run: runs.at(-1), service_state }),
       Runs: guestOf(spec) ? link(kindOf(spec), "machines", { name }) : kindOf(spec),
       "Next run": next_ms && [time(next_ms), " your time"],
       "Time zone": spec.schedule && (spec.schedule.match(/^\s*(?:CRON_)?TZ=(\S+)/)?.[1] ?? spec.timezone ?? "UTC"),

@@ -165,6 +165,7 @@ interface JobSummary {
   spec: JobSpec;
   run?: JobRun;
   healthy?: number;
+  service_state?: string;
 }
 interface JobVersion {
   version: string;
@@ -324,6 +325,7 @@ interface Answers {
     instances?: Task[];
     volume?: Volume;
     next_ms?: string;
+    service_state?: string;
   };
   get_task: { found?: Task; waiting_for?: string; workers?: { worker: string; lacks?: string; help?: string }[] };
   list_events: { events?: Decision[] };

@@ -4,7 +4,19 @@ import { h } from "./dom.js";
 
 const TONES = {
   good: ["healthy", "running", "succeeded", "leader", "follower", "online", "ready", "available"],
-  bad: ["down", "failed", "lost", "stuck", "unreachable", "unhealthy", "no answer", "offline", "critical", "not ready"],
+  bad: [
+    "down",
+    "failed",
+    "halted",
+    "lost",
+    "stuck",
+    "unreachable",
+    "unhealthy",
+    "no answer",
+    "offline",
+    "critical",
+    "not ready",
+  ],
   warn: [
     "waiting",
     "pending",
@@ -17,7 +29,10 @@ const TONES = {
     "candidate",
     "paused",
     "moving",
-    "canary",
+    "waits for promotion",
+    "waits for update.before",
+    "being reverted",
+    "no worker matches",
     "draining",
     "warning",
     "held",

@@ -201,7 +201,7 @@ test("a service is promoted, scaled, reverted and restarted", async () => {
   await open("web");
   await button("Scale").click();
   runWeb("green");
-  await see("waits for promotion");
+  await see(/Statewaits for promotion/);
   await enter({ Instances: "9" });
   await see("has changed meanwhile", "dialog");
   await page.keyboard.press("Escape");

@@ -183,6 +183,10 @@ pub fn is_newest(task: &Task, reply: &GetJobReply) -> bool {
 /// Whether all canaries are healthy, and nothing else happens before the version is promoted.
 pub fn is_held(job: &Job, reply: &GetJobReply) -> bool {
     let spec = newest(reply);
+    // A server asks this for each query of a job, and the rest compares pairs of instances.
+    if job.good_version == job.version || !awaits_promotion(job, &spec) {
+        return false;
+    }
     let canaries = spec.service.as_ref().and_then(|it| it.update.as_ref()).map_or(0, |update| update.canary);
     let serving = reply.instances.iter().filter(|task| health(task) == Health::Healthy);
     // A canary has proved itself when its predecessor is retired.
@@ -191,7 +195,7 @@ pub fn is_held(job: &Job, reply: &GetJobReply) -> bool {
         !reply.instances.iter().filter(is_other).any(|other| health(other) == Health::Healthy)
     };
     let proven = serving.filter(|task| is_newest(task, reply)).filter(is_alone).count() as u32;
-    awaits_promotion(job, &spec) && job.good_version != job.version && proven >= canaries.min(wanted(job, &spec)).max(1)
+    proven >= canaries.min(wanted(job, &spec)).max(1)
 }
 
 /// The version that stands for `version` after the scales that have followed it, so that an autoscaler fails no deploy.

@@ -95,72 +95,127 @@ pub fn trouble(task: &Task) -> String {
     }
 }
 
-/// The state of a whole service in a few words. It says "healthy" only if all instances are.
+/// The state of a whole service, with its details. It says "healthy" only if all instances are.
 pub fn state(job: &Job, spec: &JobSpec, reply: &GetJobReply) -> String {
-    let good = job.good_version;
-    let words = match ServiceState::of(job, spec, reply) {
-        ServiceState::Stopped => return stopped_state(job).into(),
-        ServiceState::HookFailed(error) => format!("failed: {error}"),
+    let state = ServiceState::of(job, spec, healthy_places(&reply.instances), reply);
+    let (label, good) = (state.label(job), job.good_version);
+    let words = match state {
+        ServiceState::Steady(Availability::Stopped) => return label.into(),
+        ServiceState::HookFailed => format!("{label}: {}", hook_error(job)),
         ServiceState::HookUnplaced => {
-            format!("waits for update.before, which has not started; see: cairn task why {}/before", job.name)
+            format!("{label}, which has not started; see: cairn task why {}/before", job.name)
         }
-        ServiceState::HookRuns => "waits for update.before".into(),
-        ServiceState::Halted => "halted".into(),
-        ServiceState::NoWorkerMatches => "no worker matches".into(),
-        ServiceState::ScaledToZero => "scaled to 0".into(),
-        ServiceState::Reverting => "being reverted".into(),
-        ServiceState::Starting => "starting".into(),
-        ServiceState::AwaitsPromotion => format!("waits for promotion; the last good version is {good}"),
+        ServiceState::AwaitsPromotion => format!("{label}; the last good version is {good}"),
         ServiceState::Updating => format!("an update; the last good version is {good}"),
-        ServiceState::Healthy => "healthy".into(),
-        ServiceState::Down => "down".into(),
-        ServiceState::Degraded => "degraded".into(),
+        _ => label.into(),
     };
     if job.paused { format!("{words}; paused") } else { words }
 }
 
-/// The hook is the task of `update.before`.
-enum ServiceState<'a> {
-    Stopped,
-    HookFailed(&'a str),
+/// The state of a whole service. The command line, the HTTP API and the dashboard all show this one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServiceState {
+    /// The hook, which is the task of `update.before`, has failed.
+    HookFailed,
+    /// The hook waits for a worker.
     HookUnplaced,
+    /// The hook has got a worker, and has not ended.
     HookRuns,
+    /// The update is past its deadline.
     Halted,
-    NoWorkerMatches,
-    ScaledToZero,
+    /// The instances return to an earlier release.
     Reverting,
+    /// No version has been healthy yet.
     Starting,
+    /// All canaries are healthy.
     AwaitsPromotion,
+    /// The instances are being replaced.
     Updating,
-    Healthy,
-    Down,
-    Degraded,
+    /// No rollout has work to do.
+    Steady(Availability),
 }
 
-impl<'a> ServiceState<'a> {
-    fn of(job: &'a Job, spec: &JobSpec, reply: &GetJobReply) -> Self {
-        let (healthy, wanted) = (healthy_places(&reply.instances), wanted(job, spec));
-        let is_updating = job.good_version != job.version;
-        let hook = reply.hook.as_ref().filter(|hook| !is_ended(hook) && is_updating);
-        let hook_error = job.rollout.as_ref().map_or("", |rollout| &rollout.hook_error);
+impl ServiceState {
+    /// `healthy` is the number of places with a healthy instance. `rollout` is read only while the job [`is_updating`],
+    /// so a list may pass an empty reply for all other jobs.
+    pub fn of(job: &Job, spec: &JobSpec, healthy: u32, rollout: &GetJobReply) -> Self {
+        let availability = Availability::of(job, spec, healthy);
+        let is_updating = is_updating(job);
+        let hook = rollout.hook.as_ref().filter(|hook| is_updating && !is_ended(hook));
         let is_revert = job.rollout.as_ref().is_some_and(|rollout| rollout.origin() == Origin::Revert);
-        match () {
-            () if job.stopped => Self::Stopped,
-            () if !hook_error.is_empty() => Self::HookFailed(hook_error),
-            () if hook.is_some_and(|hook| hook.attempts.is_empty()) => Self::HookUnplaced,
-            () if hook.is_some() => Self::HookRuns,
-            () if job.status.as_ref().is_some_and(|it| !it.halted.is_empty()) && is_updating => Self::Halted,
-            () if wanted == 0 && spec.service.as_ref().is_some_and(|it| it.on_all_workers) => Self::NoWorkerMatches,
-            () if wanted == 0 => Self::ScaledToZero,
-            () if is_revert && is_updating => Self::Reverting,
-            () if job.good_version == 0 => Self::Starting,
-            () if is_held(job, reply) => Self::AwaitsPromotion,
-            () if is_updating => Self::Updating,
-            () if healthy >= wanted => Self::Healthy,
-            () if healthy == 0 => Self::Down,
-            () => Self::Degraded,
+        match availability {
+            Availability::Stopped => Self::Steady(availability),
+            _ if !hook_error(job).is_empty() => Self::HookFailed,
+            _ if hook.is_some_and(|hook| hook.attempts.is_empty()) => Self::HookUnplaced,
+            _ if hook.is_some() => Self::HookRuns,
+            _ if is_updating && job.status.as_ref().is_some_and(|it| !it.halted.is_empty()) => Self::Halted,
+            Availability::NoWorkerMatches | Availability::ScaledToZero => Self::Steady(availability),
+            _ if is_updating && is_revert => Self::Reverting,
+            _ if job.good_version == 0 => Self::Starting,
+            _ if is_held(job, rollout) => Self::AwaitsPromotion,
+            _ if is_updating => Self::Updating,
+            Availability::Healthy | Availability::Degraded | Availability::Down => Self::Steady(availability),
         }
     }
+
+    /// The words without details, by which a list groups its jobs. `ui/widgets.js` colours them.
+    pub fn label(self, job: &Job) -> &'static str {
+        match self {
+            Self::HookFailed => "failed",
+            Self::HookUnplaced | Self::HookRuns => "waits for update.before",
+            Self::Halted => "halted",
+            Self::Reverting => "being reverted",
+            Self::Starting => "starting",
+            Self::AwaitsPromotion => "waits for promotion",
+            Self::Updating => "updating",
+            Self::Steady(Availability::Stopped) => stopped_state(job),
+            Self::Steady(Availability::NoWorkerMatches) => "no worker matches",
+            Self::Steady(Availability::ScaledToZero) => "scaled to 0",
+            Self::Steady(Availability::Healthy) => "healthy",
+            Self::Steady(Availability::Degraded) => "degraded",
+            Self::Steady(Availability::Down) => "down",
+        }
+    }
+}
+
+/// Whether a service has the healthy instances that it should have, of whichever version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Availability {
+    /// A user has stopped it, or its program has exited.
+    Stopped,
+    /// It runs on all workers that match, and none does.
+    NoWorkerMatches,
+    /// Its count is 0.
+    ScaledToZero,
+    /// It has all of them.
+    Healthy,
+    /// It has some of them.
+    Degraded,
+    /// It has none of them.
+    Down,
+}
+
+impl Availability {
+    /// `healthy` is the number of places with a healthy instance.
+    pub fn of(job: &Job, spec: &JobSpec, healthy: u32) -> Self {
+        match wanted(job, spec) {
+            _ if job.stopped => Self::Stopped,
+            0 if spec.service.as_ref().is_some_and(|service| service.on_all_workers) => Self::NoWorkerMatches,
+            0 => Self::ScaledToZero,
+            wanted if healthy >= wanted => Self::Healthy,
+            _ if healthy == 0 => Self::Down,
+            _ => Self::Degraded,
+        }
+    }
+}
+
+/// Whether a service's newest version has yet to become healthy.
+pub fn is_updating(job: &Job) -> bool {
+    job.good_version != job.version
+}
+
+fn hook_error(job: &Job) -> &str {
+    job.rollout.as_ref().map_or("", |rollout| &rollout.hook_error)
 }
 
 /// The state of a job that is stopped: by a user, or by the exit of its program.
@@ -208,5 +263,30 @@ pub fn step_text(step: &RunStep) -> &'static str {
         _ if step.skipped => "skipped",
         TaskPhase::Unspecified => "waiting",
         phase => phase_name(phase),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_model::proto::v1::{Rollout, Service};
+
+    use super::*;
+
+    #[test]
+    fn a_rollout_comes_before_the_count_of_healthy_instances() {
+        let label = |job: &Job, count, healthy| {
+            let spec = JobSpec { service: Some(Service { count, ..Service::default() }), ..JobSpec::default() };
+            ServiceState::of(job, &spec, healthy, &GetJobReply::default()).label(job)
+        };
+        let steady = Job { version: 2, good_version: 2, ..Job::default() };
+        assert_eq!([0, 1, 2].map(|healthy| label(&steady, 2, healthy)), ["down", "degraded", "healthy"]);
+
+        let updating = Job { version: 3, ..steady.clone() };
+        assert_eq!([label(&updating, 2, 0), label(&updating, 0, 0)], ["updating", "scaled to 0"]);
+        assert_eq!(label(&Job { good_version: 0, ..steady }, 2, 2), "starting");
+
+        let failed = Job { rollout: Some(Rollout { hook_error: "exit 1".into(), ..Rollout::default() }), ..updating };
+        assert_eq!(state(&failed, &JobSpec::default(), &GetJobReply::default()), "failed: exit 1");
+        assert_eq!(label(&Job { stopped: true, ..failed }, 2, 2), "stopped");
     }
 }

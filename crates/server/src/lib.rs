@@ -15,6 +15,7 @@
 //! | `budget` | the memory budget for large answers |
 //! | [`query`] | the queries, and the permissions that they require |
 //! | `listing` | the queries about namespaces, their contents, tokens and the audit log |
+//! | `service_state` | the state of a service, in the answers about jobs |
 //! | `actors` | the queries about the directory of actors and about tuples |
 //! | `objects` | the queries about deployments, durable objects and invocations |
 //! | `executors` | queries of executors, and enabling their versions |
@@ -64,6 +65,7 @@ mod records;
 mod redaction;
 mod routes;
 pub mod secrets;
+mod service_state;
 mod space;
 mod startup;
 pub mod suspicion;

@@ -9,7 +9,7 @@ use cairn_state::table::View;
 use cairn_state::{audit, calendar, credential, event, format, job, namespace, network, task, volume, workflow};
 
 use crate::query::Query;
-use crate::redaction;
+use crate::{redaction, service_state};
 
 /// A list of what is in namespaces.
 pub(crate) trait Listing: Send + 'static {
@@ -83,7 +83,11 @@ listing!(v1::ListTasks => v1::ListTasksReply {
 
 listing!(v1::ListJobs => v1::ListJobsReply {
     fn page(&self, rows: &View, is_visible: &dyn Fn(&str) -> bool) -> Result<Self::Page, Fault> {
-        job::list_in(rows, self, is_visible)
+        let mut page = job::list_in(rows, self, is_visible)?;
+        for summary in &mut page.jobs {
+            service_state::add_to_summary(rows, summary)?;
+        }
+        Ok(page)
     }
 
     fn redact(page: &mut Self::Page, rights: Rights<'_>) {

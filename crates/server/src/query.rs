@@ -392,6 +392,7 @@ impl Query for v1::GetJob {
         if !reply.is_held {
             cairn_control::routes::add_reachability(head, rows, &mut reply)?;
         }
+        crate::service_state::add_to_reply(&mut reply);
         reply.versions.iter_mut().flat_map(|version| &mut version.spec).for_each(|spec| redaction::job(spec, rights));
         Ok(reply)
     }

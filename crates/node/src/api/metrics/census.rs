@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
 use cairn_control::problems::keeps_failing;
+use cairn_jobs::status::Availability;
 use cairn_metrics::{Labelled, Streams};
 use cairn_model::error::Fault;
 use cairn_model::io::Io;
@@ -191,23 +192,24 @@ impl Census {
                 let has_failed = summary.last_result() == RunPhase::Failed;
                 let JobSummary { job, spec, run, healthy, .. } = summary;
                 let (job, spec) = (job.unwrap_or_default(), spec.unwrap_or_default());
-                // A service on all workers that matches none lacks an instance, too.
-                let least = spec.service.as_ref().is_some_and(|service| service.on_all_workers).into();
-                let wanted = service::wanted(&job, &spec).max(least);
                 if has_failed && !job.stopped && spec.service.is_none() {
                     failed.push((job.name.clone(), 1));
                 }
                 if job.status.as_ref().is_some_and(|status| !status.blocked.is_empty()) {
                     blocked.push((job.name.clone(), 1));
                 }
-                let phase = match (spec.service, run.unwrap_or_default().phase()) {
-                    _ if job.stopped => "stopped",
-                    (Some(_), _) if wanted == 0 => "stopped",
-                    (Some(_), _) if healthy < wanted => {
-                        missing.push((job.name.clone(), u64::from(wanted - healthy)));
+                // The released phases of a service ignore its rollout, and count one that is down as degraded.
+                let availability = spec.service.is_some().then(|| Availability::of(&job, &spec, healthy));
+                let phase = match (availability, run.unwrap_or_default().phase()) {
+                    (Some(Availability::Stopped | Availability::ScaledToZero), _) => "stopped",
+                    (Some(Availability::Healthy), _) => "healthy",
+                    (Some(Availability::Degraded | Availability::Down | Availability::NoWorkerMatches), _) => {
+                        // A service on all workers that matches none lacks an instance, too.
+                        let lacking = service::wanted(&job, &spec).saturating_sub(healthy).max(1);
+                        missing.push((job.name.clone(), u64::from(lacking)));
                         "degraded"
                     }
-                    (Some(_), _) => "healthy",
+                    (None, _) if job.stopped => "stopped",
                     (None, RunPhase::Failed) => "failed",
                     (None, RunPhase::Running) => "running",
                     (None, RunPhase::Succeeded) => "succeeded",

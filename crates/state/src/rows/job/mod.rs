@@ -150,7 +150,7 @@ pub fn list_in(
             None => 0,
         };
         let last_result = runs::last_result(rows, &job)?.into();
-        Ok(v1::JobSummary { job: Some(job), spec: Some(spec), run, healthy, last_result })
+        Ok(v1::JobSummary { job: Some(job), spec: Some(spec), run, healthy, last_result, ..Default::default() })
     };
     Ok(v1::ListJobsReply { jobs: found.into_iter().map(summary).collect::<Result<_, Fault>>()?, more })
 }
