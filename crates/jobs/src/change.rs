@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cairn_model::error_text::Cause;
 use cairn_model::proto::v1::{File, GetJobReply, Job, JobSpec, PlanJobReply, RunPhase, TaskOptions};
 use cairn_model::rules::service::release::{Target, revert_target};
 use cairn_model::rules::service::rollout::is_open;
@@ -227,8 +228,8 @@ fn replacement(spec: &JobSpec, placed: &PlanJobReply) -> String {
 
 /// Adds the remedy to a refusal of a job's role. The refusal's own words are a stored format.
 pub fn with_remedy(refusal: String) -> String {
-    match refusal.ends_with("you do not hold this role") {
-        true => refusal + "; root can let deployers give it to jobs: cairn namespace grant NAMESPACE ROLE assignable",
-        false => refusal,
+    if Cause::of_refusal(&refusal) != Some(Cause::RoleNotHeld) {
+        return refusal;
     }
+    refusal + "; root can let deployers give it to jobs: cairn namespace grant NAMESPACE ROLE assignable"
 }

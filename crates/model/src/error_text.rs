@@ -1,15 +1,16 @@
 //! Translates the failures that arrive only as text into types.
 //!
 //! Released members and workers, stored rows and etcd's protocol have no code for these failures, so their texts are
-//! frozen. A new failure gets a type or a field instead.
+//! frozen. A new failure gets a type or a field instead. Other programs, such as restic, also give only text.
 
 use tonic::{Code, Status};
 
 use crate::error::{AuthReject, Reject};
-use crate::io::{CREDENTIAL_INVALID, TOKEN_NEEDED, TOKEN_WRONG};
-use crate::proto::v1::Exit;
+use crate::io::{CREDENTIAL_INVALID, TOKEN_NEEDED, TOKEN_WRONG, restic};
+use crate::proto::v1::{Exit, Unplaceable};
 use crate::rules::service::PORT_TAKEN;
 use crate::rules::task::OUT_OF_MEMORY;
+use crate::rules::{host_path, network};
 
 /// How the refusal of a nearly full journal ends.
 pub const NO_MORE_SIGNALS: &str = "it takes no more signals";
@@ -25,6 +26,10 @@ pub const NO_MAJORITY: &str = "no majority";
 pub const STATE_DAMAGED: &str = "this member waits for a new state from the leader";
 /// etcd's message for a timeout.
 pub const TIMED_OUT: &str = "etcdserver: request timed out";
+/// How the refusal of a job's role ends.
+const ROLE_NOT_HELD: &str = "you do not hold this role";
+/// Part of restic's message when the password opens no key of the repository.
+const WRONG_PASSWORD: &str = "wrong password";
 
 /// The cause of a failure whose code does not identify it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +52,14 @@ pub enum Cause {
     PortTaken,
     /// The attempt exceeded its memory limit.
     OutOfMemory,
+    /// The caller may not give a role to a job or a task.
+    RoleNotHeld,
+    /// A worker does not allow a host path that the job mounts.
+    HostPathNotAllowed,
+    /// A worker cannot put containers into a private network.
+    NoContainerNetwork,
+    /// A repository of backups has another password.
+    WrongPassword,
 }
 
 impl Cause {
@@ -78,6 +91,24 @@ impl Cause {
             true => Some(Self::PortTaken),
             false => exit.message.starts_with(OUT_OF_MEMORY).then_some(Self::OutOfMemory),
         }
+    }
+
+    /// The cause in the text of a job's refusal, such as `PlanJobReply.refusal`.
+    pub fn of_refusal(refusal: &str) -> Option<Self> {
+        refusal.ends_with(ROLE_NOT_HELD).then_some(Self::RoleNotHeld)
+    }
+
+    /// What the workers lack for an instance. If the text names both, this is the host path.
+    pub fn of_unplaceable(Unplaceable { why, .. }: &Unplaceable) -> Option<Self> {
+        if why.contains(host_path::ACCESS) {
+            return Some(Self::HostPathNotAllowed);
+        }
+        why.contains(network::container::FEATURE).then_some(Self::NoContainerNetwork)
+    }
+
+    /// The cause of a failure of restic that has no variant of its own.
+    pub fn of_restic(error: &restic::Error) -> Option<Self> {
+        matches!(error, restic::Error::Failed(words) if words.contains(WRONG_PASSWORD)).then_some(Self::WrongPassword)
     }
 }
 
@@ -154,5 +185,21 @@ mod tests {
             auth_reject(&Status::failed_precondition("etcdserver: role name not found")),
             Some(AuthReject::RoleNotFound)
         );
+    }
+
+    #[test]
+    fn the_texts_about_jobs_and_repositories_are_understood() {
+        assert_eq!(Cause::of_refusal("role: \"web\"; you do not hold this role"), Some(Cause::RoleNotHeld));
+        assert_eq!(Cause::of_refusal(""), None);
+        for (why, cause) in [
+            ("1 lacks container-network", Some(Cause::NoContainerNetwork)),
+            ("1 lacks container-network, access to /srv", Some(Cause::HostPathNotAllowed)),
+            ("no matching worker is online", None),
+        ] {
+            assert_eq!(Cause::of_unplaceable(&Unplaceable { why: why.into(), ..Unplaceable::default() }), cause);
+        }
+        let failed = |words: &str| Cause::of_restic(&restic::Error::Failed(words.into()));
+        assert_eq!(failed("wrong password or no key found"), Some(Cause::WrongPassword));
+        assert_eq!(failed("Access Denied."), None);
     }
 }

@@ -7,6 +7,7 @@ use cairn_jobs::progress::{Progress, one_line};
 use cairn_jobs::status::newest;
 use cairn_jobs::warning;
 use cairn_model::error::Reject;
+use cairn_model::error_text::Cause;
 use cairn_model::proto::v1::{ConfigureWorkflow, GetJobReply, JobSpec, Package, PlanJobReply, Unplaceable};
 use cairn_model::rules::service::{check_change, lender};
 use cairn_model::rules::task::is_ended;
@@ -34,14 +35,17 @@ pub(crate) async fn objection(
     }
     let plan = placement(client, spec).await?.unwrap_or_default();
     let never = plan.unplaceable.iter().find(|it| it.is_permanent).map(|it| {
-        let hint = "; a network for containers needs a worker that runs as root, with iproute2 and nftables";
-        let is_rootless = it.why.contains(cairn_model::rules::network::container::FEATURE);
-        if it.why.contains(cairn_model::rules::host_path::ACCESS) {
-            let namespace = cairn_model::rules::namespace::of(&spec.name);
-            let remedy = format!("root can allow a path: cairn worker allow-path WORKER PATH --for {namespace}");
-            return format!("it fits on no worker ({}); {remedy}", it.why);
-        }
-        format!("it fits on no worker ({}){}", it.why, if is_rootless { hint } else { "" })
+        let remedy = match Cause::of_unplaceable(it) {
+            Some(Cause::HostPathNotAllowed) => {
+                let namespace = cairn_model::rules::namespace::of(&spec.name);
+                format!("; root can allow a path: cairn worker allow-path WORKER PATH --for {namespace}")
+            }
+            Some(Cause::NoContainerNetwork) => {
+                "; a network for containers needs a worker that runs as root, with iproute2 and nftables".into()
+            }
+            _ => String::new(),
+        };
+        format!("it fits on no worker ({}){remedy}", it.why)
     });
     Ok(Some(with_remedy(plan.refusal)).filter(|why| !why.is_empty()).or(never))
 }

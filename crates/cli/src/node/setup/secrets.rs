@@ -11,6 +11,7 @@ use cairn_drivers::storage::repository::Repository;
 use cairn_drivers::storage::sealing::AgeKeys;
 use cairn_drivers::storage::user_files;
 use cairn_model::error::{Context, Fault};
+use cairn_model::error_text::Cause;
 use cairn_model::rules::repository::address;
 use cairn_sys::access::read;
 
@@ -191,7 +192,7 @@ impl<'a> Secrets<'a> {
         match opened {
             Ok(true) => say!("created the repository {shown}"),
             Ok(false) => {}
-            Err(error) if error.to_string().contains("wrong password") => {
+            Err(error) if Cause::of_restic(&error) == Some(Cause::WrongPassword) => {
                 return Err(Fault::new(format!(
                     "the repository {shown} has another password than {}. If it is another cluster's, choose a new path",
                     self.at(RESTIC_ENV).display()
