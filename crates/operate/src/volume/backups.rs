@@ -11,8 +11,8 @@ use cairn_model::features::{RESTIC, TASK_USER};
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::get_task::By;
 use cairn_model::proto::v1::{
-    BackupPolicy, BackupReport, BackupVerb, Job, JobSpec, MaintainRepository, Maintenance, OutputRecord, RunBackup,
-    StoredBackup, Task, TaskPhase, Volume, WorkerStatus,
+    BackupCause, BackupPolicy, BackupReport, BackupVerb, Job, JobSpec, MaintainRepository, Maintenance, OutputRecord,
+    RunBackup, StoredBackup, Task, TaskPhase, Volume, WorkerStatus,
 };
 use cairn_model::rules::repository::{address, catalog};
 use cairn_model::rules::restore::IS_HELD;
@@ -172,7 +172,7 @@ pub async fn restore(client: &Client, progress: &dyn Progress, request: RunBacku
         (None, _) => Next::CreateVm,
         (Some(_), None) => Next::DeployJob,
         (Some(_), Some(Job { stopped: true, version, updated_ms, .. })) => {
-            let is_older = backup.as_ref().is_some_and(|it| it.cause == "update" || it.at_ms < updated_ms);
+            let is_older = backup.as_ref().is_some_and(|it| it.has_cause(BackupCause::Update) || it.at_ms < updated_ms);
             Next::StartJob { predates_update: is_older && version > 1 }
         }
         (Some(new), Some(_)) => {

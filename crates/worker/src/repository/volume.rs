@@ -47,6 +47,11 @@ impl Listed {
             bytes: snapshot.tag("bytes").parse().unwrap_or(0),
         }
     }
+
+    /// Whether it was taken for this cause. The field is a tag of the snapshot, and so may have any text.
+    pub fn has_cause(&self, cause: BackupCause) -> bool {
+        self.cause == cause_name(cause)
+    }
 }
 
 /// The steps of a task that handle the volume's files.
