@@ -227,6 +227,14 @@ pub fn stopped_state(job: &Job) -> &'static str {
     }
 }
 
+/// Whether a stopped job's program has failed, or the newest run of any other job.
+pub fn has_failed(reply: &GetJobReply) -> bool {
+    match &reply.job {
+        Some(job) if job.stopped => job.finished.as_ref().is_some_and(|exit| exit.code != Some(0)),
+        _ => reply.runs.last().is_some_and(|run| run.phase() == RunPhase::Failed),
+    }
+}
+
 /// The job's newest specification.
 pub fn newest(reply: &GetJobReply) -> JobSpec {
     reply.versions.last().and_then(|version| version.spec.clone()).unwrap_or_default()

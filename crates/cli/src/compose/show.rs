@@ -118,7 +118,7 @@ impl Ps {
                 (_, Some(run)) => status::run_phase_name(run.phase()),
                 _ => "idle",
             };
-            if tasks.is_empty() && (self.all || state == "failed") {
+            if tasks.is_empty() && (self.all || status::has_failed(&reply)) {
                 rows.push(InstanceView {
                     name: client.qualified(&job),
                     service: service.into(),
