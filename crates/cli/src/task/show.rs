@@ -31,7 +31,9 @@ pub(crate) async fn show_from(client: &Client, id: TaskId, token: Option<u64>, m
     let Selection { follow, tail, .. } = to.selection;
     let mut from = (0, 0);
     let mut result = Ok(());
-    if let Some(token) = token.filter(|_| !follow || tail.is_some()) {
+    if (!follow || tail.is_some())
+        && let Some(token) = token
+    {
         from.0 = token;
         let request = OutputRequest { task: id.0, token, ..OutputRequest::default() };
         result = copy(client, request, &mut from.1, &mut to).await.map(drop).map_err(Failure::from);

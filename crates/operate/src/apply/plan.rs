@@ -223,7 +223,9 @@ impl Plan {
         let mut lines = unplaceable_lines(&spec.name, &placed.unplaceable);
         let steps = placed.tasks.iter().filter(|it| !it.why.is_empty());
         lines.extend(steps.map(|it| format!("{} would wait: {}", it.name, it.why)));
-        if let Some((job, _)) = self.pruned.first().filter(|_| !lines.is_empty()) {
+        if !lines.is_empty()
+            && let Some((job, _)) = self.pruned.first()
+        {
             lines.push(format!("pruning comes last; if a job such as {job} is in the way: cairn job stop {job}"));
         }
         lines.iter().for_each(|line| warning!(progress, "{line}"));
@@ -243,13 +245,16 @@ impl Plan {
         let used: BTreeSet<&str> = files.keys().chain([&self.folder]).map(|name| namespace::of(name)).collect();
         let applied = all.iter().filter(|(_, spec)| !self.folder.is_empty() && spec.folder == self.folder);
         let (own, elsewhere): (Vec<_>, Vec<_>) = applied.partition(|(job, _)| used.contains(namespace::of(&job.name)));
-        if let Some((job, _)) = elsewhere.first().filter(|_| apply.prunes) {
+        if apply.prunes
+            && let Some((job, _)) = elsewhere.first()
+        {
             warning!(progress, "jobs such as {} are not pruned, because no file has their namespace", job.name);
         }
         let own = || own.iter();
         // Many repositories have a folder called jobs.
-        if let Some((job, _)) =
-            own().next().filter(|_| !apply.is_named && own().all(|(job, _)| !files.contains_key(&job.name)))
+        if !apply.is_named
+            && own().all(|(job, _)| !files.contains_key(&job.name))
+            && let Some((job, _)) = own().next()
         {
             let name = namespace::split(&self.folder).1;
             let found = format!("a folder called {name} has applied only other jobs, such as {}", job.name);

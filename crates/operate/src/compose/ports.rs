@@ -26,7 +26,10 @@ pub(super) struct Handover {
 }
 
 pub(super) fn fixed_ports(spec: &JobSpec) -> BTreeSet<u32> {
-    let ports = options_of(spec).filter(|_| spec.service.is_some()).into_iter().flat_map(|options| &options.ports);
+    if spec.service.is_none() {
+        return BTreeSet::new();
+    }
+    let ports = options_of(spec).into_iter().flat_map(|options| &options.ports);
     ports.map(|port| port.number).filter(|number| *number > 0).collect()
 }
 
@@ -57,12 +60,14 @@ impl Handover {
         let ports = |spec: Option<&JobSpec>| spec.map(fixed_ports).unwrap_or_default();
         let gained = &ports(planned.get(job).copied()) - &ports(cluster.jobs.get(job));
         let mut handover = Self::default();
-        for (giver, spec) in cluster.own().filter(|_| cluster.has_history) {
-            let given = &(&fixed_ports(spec) - &ports(planned.get(&**giver).copied())) & &gained;
-            if !given.is_empty() {
-                handover.givers.push(giver.clone());
-                handover.ports.extend(given);
-                handover.homes.extend(homes_of(&handover.ports, &cluster.client.get_job(giver).await?));
+        if cluster.has_history {
+            for (giver, spec) in cluster.own() {
+                let given = &(&fixed_ports(spec) - &ports(planned.get(&**giver).copied())) & &gained;
+                if !given.is_empty() {
+                    handover.givers.push(giver.clone());
+                    handover.ports.extend(given);
+                    handover.homes.extend(homes_of(&handover.ports, &cluster.client.get_job(giver).await?));
+                }
             }
         }
         if handover.homes.is_empty() {

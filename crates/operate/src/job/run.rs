@@ -53,7 +53,9 @@ async fn wait(client: &Client, progress: &dyn Progress, job: &str, number: u64) 
         let waits =
             |step: &&RunStep| step.task > 0 && [TaskPhase::Pending, TaskPhase::Assigned].contains(&step.phase());
         // Report only long waits.
-        if let Some(step) = run.steps.iter().find(waits).filter(|_| looks.is_multiple_of(10)) {
+        if looks.is_multiple_of(10)
+            && let Some(step) = run.steps.iter().find(waits)
+        {
             let why = client.get_task(By::Id(step.task)).await?.waiting_for;
             if !why.is_empty() && std::mem::replace(&mut reason, why) != reason {
                 note!(progress, "{} waits: {reason}", if step.name.is_empty() { job } else { &step.name });
