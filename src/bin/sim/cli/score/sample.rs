@@ -12,7 +12,8 @@ use super::sites::{self, Kind, SWITCHES, Site};
 use crate::cli::copy::{self, Variant};
 
 /// The crates whose decisions the simulator runs.
-const CRATES: [&str; 8] = ["control", "model", "node", "raft", "sdk", "server", "state", "worker"];
+const CRATES: [&str; 10] =
+    ["compose", "control", "model", "node", "operate", "raft", "sdk", "server", "state", "worker"];
 /// The file that gets the switches' functions.
 const MARK: &str = "crates/model/src/mark.rs";
 
