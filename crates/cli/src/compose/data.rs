@@ -6,6 +6,7 @@ use cairn_worker::repository::volume::Listed;
 use serde::Serialize;
 
 use super::Source;
+use super::up::unless_interrupted;
 use crate::units::{bytes_text, past_time, time_text};
 use crate::{Connection, Failure, Output, output};
 
@@ -40,7 +41,8 @@ impl Restore {
             print(connection.output, &backups);
             return Ok(0);
         }
-        let deployed = cluster.restore(project.as_ref(), &backups).await?;
+        let advice = "its volumes may not match, so run this command again before you start it";
+        let deployed = unless_interrupted(cluster.restore(project.as_ref(), &backups), advice).await?;
         if deployed.is_superseded {
             tell!("warning: the project's volumes may not match; to restore all, run this command again");
             return Ok(crate::job::deploys::SUPERSEDED);

@@ -83,8 +83,11 @@ impl Ps {
         let format = self.format.unwrap_or(format);
         let title = crate::worker_names::titles(client, format).await;
         let mut rows = Vec::new();
-        for job in cluster.named(&self.names)? {
+        for (at, job) in cluster.named(&self.names)?.into_iter().enumerate() {
             let reply = client.get_job(&job).await?;
+            if at == 0 {
+                crate::job::warn_if_held(&reply);
+            }
             let own = job.split(ONE_OFF_INFIX).next().unwrap_or(&job);
             let written = project.into_iter().flat_map(Project::services).find(|(it, _)| cluster.job_of(it) == own);
             let service = written.map_or(own.strip_prefix(&cluster.job_of("")).unwrap_or(own), |(name, _)| name);

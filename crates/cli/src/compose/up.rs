@@ -135,8 +135,24 @@ impl Revert {
             let written = project.iter().flat_map(|it| it.services().filter(|(name, _)| it.job_of(name) == job)).next();
             printer.add(written.map_or(job.strip_prefix(&prefix).unwrap_or(job), |(name, _)| name), outcome);
         };
-        let deployed = cluster.revert(project.as_ref(), &self.note.note, &on_outcome).await?;
+        let reverted = cluster.revert(project.as_ref(), &self.note.note, &on_outcome);
+        let advice = "to see what another revert would do: cairn compose revert --dry-run";
+        let deployed = unless_interrupted(reverted, advice).await?;
         printer.finish(deployed, format!("project {} is not reverted", cluster.project))
+    }
+}
+
+/// Runs a procedure until a signal ends it. The failure then has the `advice`.
+pub(super) async fn unless_interrupted<T>(
+    procedure: impl Future<Output = Result<T, Failure>>,
+    advice: &str,
+) -> Result<T, Failure> {
+    tokio::select! {
+        biased;
+        result = procedure => result,
+        Ok(()) = cairn_sys::stop_signal() => {
+            Err(Failure::Refused(format!("interrupted, and the project is as far as it has come; {advice}")))
+        }
     }
 }
 

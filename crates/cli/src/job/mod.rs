@@ -338,7 +338,7 @@ async fn list(connection: &Connection) -> Result<(), Failure> {
     Ok(())
 }
 
-fn warn_if_held(reply: &GetJobReply) {
+pub(crate) fn warn_if_held(reply: &GetJobReply) {
     if reply.is_held {
         tell!("warning: this shows the instances as they were in the backup: {}", cairn_model::rules::restore::IS_HELD);
     }

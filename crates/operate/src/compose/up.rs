@@ -7,7 +7,7 @@ use cairn_compose::imports::{self, Directories};
 use cairn_compose::{Project, Service, volumes};
 use cairn_jobs::change::keep_count;
 use cairn_jobs::progress::Progress;
-use cairn_jobs::warning;
+use cairn_jobs::{note, warning};
 use cairn_model::proto::v1::{self, UnconfirmedDrop};
 use cairn_model::rules::format;
 use cairn_model::rules::route::options_of;
@@ -246,6 +246,12 @@ fn warn(preparation: &Preparation<'_>, services: &[Service]) {
         warning!(
             progress,
             "the file has no service for {}; to remove such jobs, add --remove-orphans",
+            orphans.join(", ")
+        );
+    } else if !orphans.is_empty() && cluster.has_history {
+        note!(
+            progress,
+            "a revert cannot bring back {}; to undo this deploy, deploy the earlier files",
             orphans.join(", ")
         );
     }
