@@ -83,7 +83,7 @@ struct Drill {
     client: Client,
 }
 
-fn boot(host: &Arc<Host>, role: Role, origin: Origin) {
+pub(super) fn boot(host: &Arc<Host>, role: Role, origin: Origin) {
     host.down(Down::Kill);
     let (io, node) = host.boot();
     let address = host.address(0);

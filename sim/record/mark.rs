@@ -130,6 +130,7 @@ pub const MARKS: &[&str] = &[
     "a power cut undid that a file was removed",
     "a probe went without its large entries",
     "a procedure of the command line was killed",
+    "a project was deployed under a hold",
     "a project was operated through three incidents",
     "a proposal was superseded",
     "a queued run was admitted",

@@ -1,6 +1,6 @@
 //! Load and oracle: in some runs, two users operate a Compose project on a small cluster of their own, with the procedures that
 //! the command line runs. Commands are killed at any point, run beside each other, and get files with mistakes. In half of
-//! the runs, the users may only deploy.
+//! the runs, the users may only deploy. In some, the workers have a separate server, which may be restored with a hold.
 //!
 //! The oracle calls the programs, and looks at the hosts' disks and into the repository:
 //!
@@ -9,6 +9,7 @@
 //! - A command that has succeeded has done what it says, and one that is refused has changed nothing.
 
 mod files;
+mod incidents;
 mod user;
 
 use std::collections::BTreeSet;
@@ -16,24 +17,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cairn_model::ids::NodeId;
+use cairn_model::ids::Address;
 use cairn_model::io::{BoxError, Io, RngStream};
 use cairn_model::proto::v1::change_access::Change;
-use cairn_model::proto::v1::{
-    CreateToken, NamespaceGrant, NamespacePermission, VolumeOrder, WorkerStatus, volume_order,
-};
+use cairn_model::proto::v1::{CreateToken, NamespaceGrant, NamespacePermission};
 use cairn_model::rules::task;
-use cairn_node::{NodeBuilder, Origin};
+use cairn_node::{Origin, Role};
 use cairn_sdk::client::Client;
-use futures_util::future::join;
 
 use self::files::{PORT, REPOSITORY, Release, SITE};
-use self::user::{Command, DB, FILES, Flags, User};
+use self::user::{Command, DB, Flags, User};
 use super::Load;
-use super::services::specs::{CRASHES, SICK};
+use super::restores::boot;
 use super::users::add_role;
 use crate::host::network::HostId;
-use crate::host::restic::WRONG_PASSWORD;
 use crate::host::timer::{sleep, timeout};
 use crate::host::workstation::{SimWorkstation, draw_kill_time, locally};
 use crate::host::world::{CLEAN_CUT, Down, Host};
@@ -48,40 +45,6 @@ const CALL_MAX: Duration = Duration::from_secs(120);
 const COMMAND_MAX: Duration = Duration::from_secs(900);
 /// The time for old instances to end after a command, and for a port to return.
 const SETTLED_MAX: Duration = Duration::from_secs(60);
-
-#[derive(Clone, Copy, Debug)]
-enum Incident {
-    Update,
-    UpdateAndRevert,
-    TwoAtOnce,
-    BadRelease,
-    BrokenRepository,
-    NewShell,
-    IncompleteCheckout,
-    DownAndUp,
-    DeleteVolumes,
-    Restore,
-    RestoreAll,
-    Drain,
-}
-
-const ALL: [Incident; 12] = {
-    use self::Incident::*;
-    [
-        Update,
-        UpdateAndRevert,
-        TwoAtOnce,
-        BadRelease,
-        BrokenRepository,
-        NewShell,
-        IncompleteCheckout,
-        DownAndUp,
-        DeleteVolumes,
-        Restore,
-        RestoreAll,
-        Drain,
-    ]
-};
 
 pub(crate) struct Projects;
 
@@ -100,31 +63,50 @@ impl Load for Projects {
         let (io, node) = world.host().boot();
         let mut rng = run.rng("users of a project");
         let has_docker_defaults = rng.chance(500);
-        let endpoints = Vec::from_iter(hosts.iter().map(|host| host.address(0)));
+        let servers = Vec::from_iter((0..if rng.chance(500) { 2 } else { 0 }).map(|_| world.host_with(ledger.clone())));
+        let endpoints =
+            Vec::from_iter(if servers.is_empty() { &hosts } else { &servers }.iter().map(|it| it.address(0)));
         let users = ["ann", "bob"].map(|name| User {
             client: Client::new(io.clone(), &endpoints, CALL_MAX),
             root: Client::new(io.clone(), &endpoints, CALL_MAX),
             workstation: SimWorkstation { name, trace: world.trace.clone() },
             has_docker_defaults,
         });
-        let mut drill = Drill { io, hosts: hosts.clone(), ledger, users, rng, live: Release::first(), volume: None };
+        let all = [&hosts[..], &servers].concat();
+        let mut drill = Drill {
+            io,
+            hosts,
+            servers,
+            endpoints,
+            ledger,
+            users,
+            is_limited: false,
+            rng,
+            live: Release::first(),
+            volume: None,
+        };
         let operate = move || async move {
             let result = drill.run().await.map_err(|why| format!("a project is not operated safely: {why}"));
             for violation in drill.ledger.violations.all() {
                 world.ledger.violations.add(violation.oracle, violation.what);
             }
-            drill.hosts.iter().for_each(|host| host.down(Down::Power(CLEAN_CUT)));
+            drill.hosts.iter().chain(&drill.servers).for_each(|host| host.down(Down::Power(CLEAN_CUT)));
             result
         };
-        run.cluster.drill_under_brief_faults(&hosts, run.ask(node.spawn(locally(operate)))).await
+        run.cluster.drill_under_brief_faults(&all, run.ask(node.spawn(locally(operate)))).await
     }
 }
 
 struct Drill {
     io: Io,
     hosts: Vec<Arc<Host>>,
+    /// The separate server, and the host that can replace it once. Without these, the workers are the servers.
+    servers: Vec<Arc<Host>>,
+    endpoints: Vec<Address>,
     ledger: Arc<Ledger>,
     users: [User; 2],
+    /// The users have tokens of the role that may only deploy.
+    is_limited: bool,
     rng: RngStream,
     /// What the site is to serve.
     live: Release,
@@ -138,14 +120,11 @@ fn up(release: &Release) -> Command {
 
 impl Drill {
     async fn run(&mut self) -> Result<(), BoxError> {
-        for (at, host) in self.hosts.iter().enumerate() {
-            let origin = if at == 0 { Origin::Bootstrap } else { Origin::Join(vec![self.hosts[0].address(0)]) };
-            let (io, node) = host.boot();
-            let builder = NodeBuilder::new(io, host.address(0)).origin(origin);
-            node.spawn(async move {
-                let _node = builder.start().await.expect("a node of the drill starts");
-                std::future::pending::<()>().await;
-            });
+        let (first, role) = self.servers.first().map_or((&self.hosts[0], Role::default()), |it| (it, Role::Server));
+        boot(first, role, Origin::Bootstrap);
+        let role = if self.servers.is_empty() { Role::default() } else { Role::Worker };
+        for host in self.hosts.iter().filter(|host| host.id != first.id) {
+            boot(host, role, Origin::Join(vec![first.address(0)]));
         }
         sleep(Duration::from_secs(10)).await;
         // Only root may route a host for the first time.
@@ -154,7 +133,7 @@ impl Drill {
             self.limit_users().await?;
         }
         for _ in 0..INCIDENTS {
-            let incident = *self.rng.pick(&ALL);
+            let incident = *self.rng.pick(&incidents::ALL);
             self.meet(incident).await.map_err(|why| format!("{incident:?}: {why}"))?;
         }
         sometimes!("a project was operated through three incidents");
@@ -172,134 +151,18 @@ impl Drill {
             permissions,
         }))
         .await?;
-        let endpoints = Vec::from_iter(self.hosts.iter().map(|host| host.address(0)));
+        self.is_limited = true;
+        self.issue_tokens().await
+    }
+
+    async fn issue_tokens(&mut self) -> Result<(), BoxError> {
+        let root = self.users[0].root.clone();
         for user in &mut self.users {
             let create = CreateToken { role: ROLE.into(), ..CreateToken::default() };
             let token = root.change_access(Change::CreateToken(create)).await?.secret;
-            user.client = Client::new(self.io.clone().with_tokens(token.parse()?), &endpoints, CALL_MAX);
+            user.client = Client::new(self.io.clone().with_tokens(token.parse()?), &self.endpoints, CALL_MAX);
         }
         Ok(())
-    }
-
-    async fn meet(&mut self, incident: Incident) -> Result<(), BoxError> {
-        let (before, next) = (self.live.clone(), self.live.next(&mut self.rng));
-        match incident {
-            Incident::Update => {
-                self.expect_no_change(&Command::DryRun(next.clone()), true).await?;
-                let (backups, port_host) = (self.backups(), self.port_host());
-                self.deploy(next).await?;
-                if self.backups() == backups {
-                    return Err("no backup has preceded the update".into());
-                }
-                self.until("the fixed port has left its host", || self.port_host() == port_host).await
-            }
-            Incident::UpdateAndRevert => {
-                let port_host = self.port_host();
-                self.deploy(next).await?;
-                self.revert_to(before).await?;
-                self.until("the fixed port has left its host", || self.port_host() == port_host).await
-            }
-            Incident::TwoAtOnce => {
-                let other = match self.rng.range(0, 3) {
-                    0 => Command::Revert,
-                    1 => Command::Down { deletes_volumes: false },
-                    _ => up(&next.next(&mut self.rng)),
-                };
-                let mut commands = [up(&next), other];
-                commands.rotate_left(self.rng.range(0, 1) as usize);
-                let delay = draw_kill_time(&mut self.rng);
-                let later = async {
-                    sleep(delay).await;
-                    self.finish(1, &commands[1]).await
-                };
-                let (first, second) = join(self.finish(0, &commands[0]), later).await;
-                // Either may fail, but both must end.
-                first.and(second).map(drop)?;
-                // The other may have moved the port to a proxy, which is then an orphan.
-                self.deploy(next).await
-            }
-            Incident::BadRelease => {
-                let bad = Release {
-                    web_command: self.rng.pick::<&str>(&[SICK, CRASHES]),
-                    proxy: before.proxy.clone(),
-                    ..next.clone()
-                };
-                if self.interrupt(&up(&bad)).await == Some(true) {
-                    return Err("a release that does not work is reported as deployed".into());
-                }
-                if self.rng.chance(500) {
-                    return self.deploy(next).await;
-                }
-                if self.finish(0, &up(&bad)).await?.is_ok() {
-                    return Err("a release that does not work is reported as deployed".into());
-                }
-                self.revert_to(before).await
-            }
-            Incident::BrokenRepository => {
-                let broken = Release { repository: WRONG_PASSWORD, ..next.clone() };
-                if self.finish(0, &up(&broken)).await?.is_ok() || self.labels("shop-web") != [before.web].into() {
-                    return Err("a service was updated without the backup that precedes that".into());
-                }
-                if self.rng.chance(500) {
-                    self.must(&Command::Up(broken, Flags { skips_backup: true, ..Flags::default() })).await?;
-                }
-                let corrected = next.next(&mut self.rng);
-                self.deploy(corrected).await
-            }
-            Incident::NewShell => {
-                let bare = Release { has_variables: false, ..next };
-                self.expect_no_change(&Command::Up(bare.clone(), Flags { is_strict: true, ..Flags::default() }), false)
-                    .await?;
-                self.deploy(bare).await?;
-                self.back_up().await
-            }
-            Incident::IncompleteCheckout => {
-                let bare = Release { has_override: false, ..next.clone() };
-                self.expect_no_change(&Command::Up(bare.clone(), Flags { is_strict: true, ..Flags::default() }), false)
-                    .await?;
-                let backups = self.backups();
-                self.repeat(&up(&bare)).await?;
-                if self.backups() == backups {
-                    return Err("no backup has preceded the update that dropped the backups".into());
-                }
-                self.await_problem(true).await?;
-                if self.rng.chance(500) {
-                    self.revert_to(before).await?
-                } else {
-                    self.deploy(next).await?
-                }
-                self.await_problem(false).await?;
-                self.back_up().await
-            }
-            Incident::DownAndUp => {
-                let command = self.rng.pick(&[Command::Stop, Command::Down { deletes_volumes: false }]).clone();
-                self.repeat(&command).await?;
-                self.until("a program outlives its project", || self.ledger.served().attempts().is_empty()).await?;
-                self.deploy(next).await
-            }
-            Incident::DeleteVolumes => {
-                let volume = self.volume.take().unwrap_or_default();
-                self.repeat(&Command::Down { deletes_volumes: true }).await?;
-                self.until("a deleted volume stays", || !self.has_copy(&volume)).await?;
-                self.deploy(next).await
-            }
-            Incident::Restore => {
-                self.back_up().await?;
-                let replaced = self.volume.take().unwrap_or_default();
-                // If the database has had several volumes, a restore asks which backup is meant.
-                let newest = self.ledger.repositories().backups_of(DB).pop().ok_or("there is no backup")?;
-                self.repeat_task(&Command::Restore { backup: newest.snapshot.short_id() }).await?;
-                self.until("the database does not start on the backup", || self.db_volume() != Some(replaced.clone()))
-                    .await?;
-                self.deploy(next).await?;
-                if self.volume.as_ref() == Some(&replaced) || !self.has_copy(&replaced) {
-                    return Err(format!("the restore has not kept {replaced} aside").into());
-                }
-                Ok(())
-            }
-            Incident::RestoreAll => self.restore_all().await,
-            Incident::Drain => self.drain().await,
-        }
     }
 
     /// Runs a command to its end, which must come.
@@ -367,64 +230,6 @@ impl Drill {
         let before = self.backups();
         self.repeat_task(&Command::Backup).await?;
         if self.backups() == before { Err("a backup is not in its repository".into()) } else { Ok(()) }
-    }
-
-    /// Volumes on one worker come back as one moment. For others, a restore must be told to mix moments.
-    async fn restore_all(&mut self) -> Result<(), BoxError> {
-        let root = self.users[0].root.clone();
-        let home = async |owner| Ok::<_, BoxError>(root.get_volume(owner).await?.unwrap_or_default().home);
-        if self.rng.chance(700) {
-            let (id, to) = (self.rng.bits().max(1), home(DB).await?);
-            let order = VolumeOrder { id, verb: volume_order::Verb::Move.into(), to, ..VolumeOrder::default() };
-            // It is refused if the volume is there already, and the simulated disks fail now and then.
-            let _ = root.order_volume(FILES, order, |_| {}).await;
-        }
-        let is_together = home(DB).await? == home(FILES).await?;
-        self.repeat_task(&Command::BackUpAll).await?;
-        let newest = |owner| self.ledger.repositories().backups_of(owner).pop().ok_or("there is no backup");
-        let backups = [(DB, newest(DB)?), (FILES, newest(FILES)?)];
-        if is_together != (backups[0].1.captured == backups[1].1.captured) {
-            return Err(format!("the volumes are on one worker: {is_together}; their moments say otherwise").into());
-        }
-        if !is_together {
-            self.expect_no_change(&Command::RestoreAll { allows_mix: false }, false).await?;
-        }
-
-        let replaced = self.volume.take().unwrap_or_default();
-        self.repeat(&Command::RestoreAll { allows_mix: !is_together }).await?;
-        self.must(&Command::Start).await?;
-        for (owner, backup) in backups {
-            let found = self.ledger.bank().last_start(owner).map(|start| start.accounts);
-            if found != Some(backup.accounts) {
-                return Err(format!("{owner} has found {found:?}, and its backup has {:?}", backup.accounts).into());
-            }
-        }
-        if !self.has_copy(&replaced) {
-            return Err(format!("the restore has not kept {replaced} aside").into());
-        }
-        self.expect_live(self.live.clone()).await
-    }
-
-    async fn drain(&mut self) -> Result<(), BoxError> {
-        let client = self.users[0].root.clone();
-        let worker = NodeId(client.get_volume(DB).await?.unwrap_or_default().home);
-        let homes = self.hosts_of("shop-db");
-        let errors = self.ledger.volume_errors();
-        let drained = self.repeat(&Command::Drain(worker)).await;
-        // The simulated disks fail now and then, and a drain reports a failed move.
-        if self.ledger.volume_errors() == errors {
-            drained?;
-            if ["shop-db", "shop-files", "shop-web", "shop-proxy"]
-                .iter()
-                .any(|job| !self.hosts_of(job).is_disjoint(&homes))
-            {
-                return Err(format!("a program runs on the drained host {homes:?}").into());
-            }
-        }
-        client.set_worker_status(worker, WorkerStatus::Online).await?;
-        // The fixed port returns to its host by itself.
-        sleep(SETTLED_MAX).await;
-        self.expect_live(self.live.clone()).await
     }
 
     async fn expect_no_change(&mut self, command: &Command, succeeds: bool) -> Result<(), BoxError> {
