@@ -198,7 +198,19 @@ impl Drill {
         }
 
         let replaced = self.volume.take().unwrap_or_default();
-        self.repeat(&Command::RestoreAll { allows_mix: !is_together }).await?;
+        let restore = Command::RestoreAll { allows_mix: !is_together };
+        if self.rng.chance(300) {
+            // A user who gives a restore up must not lose what is written afterwards.
+            self.interrupt(&restore).await;
+            self.must(&Command::Start).await?;
+            let volumes = |it: &Self| [DB, FILES].map(|owner| it.ledger.bank().last_start(owner).map(|it| it.volume));
+            let started = volumes(self);
+            sleep(SETTLED_MAX).await;
+            if volumes(self) != started {
+                return Err("an abandoned restore has replaced a volume under its service".into());
+            }
+        }
+        self.repeat(&restore).await?;
         self.must(&Command::Start).await?;
         for (owner, backup) in backups {
             let found = self.ledger.bank().last_start(owner).map(|start| start.accounts);
