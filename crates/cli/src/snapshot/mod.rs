@@ -6,6 +6,7 @@ mod download;
 mod file;
 mod offline;
 mod restic;
+mod view;
 
 use std::io::{Cursor, Read, Seek};
 use std::path::{Path, PathBuf};
@@ -23,11 +24,11 @@ use cairn_sdk::client::{Client, ClientError};
 use cairn_state::backup::Reader;
 use cairn_state::etcd::{self, Contents, bolt};
 use clap::{Args, Subcommand};
-use serde_json::json;
 
 pub(crate) use self::directory::Directory;
 use self::file::{BackupFile, Encryption};
 pub(crate) use self::restic::ResticStorage;
+use self::view::{BackupView, EtcdView, RestoredView};
 use crate::admin::maintenance::MaintainServers;
 use crate::units::{bytes_text, whole};
 use crate::{Connection, Failure, Output, output};
@@ -284,18 +285,13 @@ fn check(file: &Path, from: impl Read) -> Result<Checked, Fault> {
 }
 
 fn print(file: &Path, checked: &Checked, output: Output) {
-    let Checked { cluster, revision, index, term, rows, bytes, version, executors, blobs, .. } = checked;
-    let Blobs { count: blobs, bytes: blob_bytes, missing } = blobs;
-    let executors: Vec<_> = executors.iter().map(|it| json!({ "name": it.name, "version": it.version })).collect();
+    let Checked { cluster, revision, index, rows, bytes, version, blobs, .. } = checked;
+    let Blobs { count: blobs, bytes: blob_bytes, .. } = blobs;
     let mut needs = checked.needs().map(|needs| format!("\nit needs {needs}")).unwrap_or_default();
     needs.extend(checked.sealing_keys.iter().map(|key| format!("\nits secrets need the sealing key for {key}")));
     let with = if *blobs > 0 { format!(", and {blobs} blobs of {blob_bytes} bytes") } else { String::new() };
     let (file, cluster) = (file.display().to_string(), cluster.hex());
-    let document = json!({
-        "file": file, "cluster": cluster, "revision": revision, "index": index, "rows": rows, "bytes": bytes,
-        "version": version, "executors": executors, "term": term, "blobs": blobs, "blob_bytes": blob_bytes,
-        "blobs_missing": missing, "sealing_keys": checked.sealing_keys,
-    });
+    let document = BackupView::new(&file, checked);
     let numbers = [revision, index, rows, bytes].map(u64::to_string);
     let row: Vec<_> = [file.clone(), cluster.clone()].into_iter().chain(numbers).chain([version.clone()]).collect();
     let words = format_args!(
@@ -308,10 +304,17 @@ fn print(file: &Path, checked: &Checked, output: Output) {
 fn print_etcd(file: &Path, contents: Contents, output: Output) {
     let Contents { revision, compacted, keys_bytes, leases, users, roles, is_auth_enabled, .. } = contents;
     let file = file.display().to_string();
-    let document = json!({
-        "file": file, "format": "etcd", "revision": revision, "compacted": compacted, "keys_bytes": keys_bytes,
-        "leases": leases, "users": users, "roles": roles, "auth_enabled": is_auth_enabled,
-    });
+    let document = EtcdView {
+        file: &file,
+        format: "etcd",
+        revision,
+        compacted,
+        keys_bytes,
+        leases,
+        users,
+        roles,
+        auth_enabled: is_auth_enabled,
+    };
     let numbers = [revision, compacted, keys_bytes, leases, users, roles].map(|number| number.to_string());
     let row: Vec<_> = [file.clone()].into_iter().chain(numbers).collect();
     let words = format_args!(
@@ -409,7 +412,7 @@ impl Snapshot {
                 };
                 let (cluster, id) = (identity.cluster.hex(), identity.id);
                 let dir = data_dir.display();
-                let document = json!({ "cluster": cluster, "id": id.0, "revision": revision });
+                let document = RestoredView { cluster: &cluster, id: id.0, revision };
                 let more = match advertise.is_loopback() {
                     true => "",
                     false => " (and with what lets it be reached from other machines; see cairn credentials)",

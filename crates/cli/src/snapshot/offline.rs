@@ -13,9 +13,9 @@ use cairn_node::salvage::{self, Unusable};
 use cairn_state::check::Report;
 use cairn_state::progress::Position;
 use clap::Args;
-use serde_json::json;
 
 use super::file::{BackupFile, Encryption};
+use super::view::FindingsView;
 use super::{Source, Verified};
 use crate::{Failure, Output, output};
 
@@ -32,7 +32,7 @@ pub(super) fn check(source: &Source, output: Output) -> Result<(), Failure> {
     let Report { findings, count } = report.map_err(|error| super::unusable(&source.file, error))?;
     match output {
         Output::Json => {
-            output::json(&json!({ "file": file.to_string(), "findings": findings, "finding_count": count }))
+            output::json(&FindingsView { file: file.to_string(), findings: &findings, finding_count: count })
         }
         Output::Table if count == 0 => say!("{file}: whole and consistent"),
         Output::Table | Output::Simple => findings.iter().for_each(|finding| say!("{finding}")),
