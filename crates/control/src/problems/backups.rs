@@ -1,5 +1,6 @@
 //! Backups of volumes that have failed, are overdue, or cannot work; and repositories that are damaged or not maintained.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_model::error::Fault;
@@ -55,36 +56,32 @@ pub(super) fn of_job(rows: &View, job: &Job, spec: &JobSpec, now: WallTime) -> R
         {
             return Ok(Some(format!("lacks the backup of {owner} that was due at {}. {retry}", schedule.text(time))));
         }
-        if let Some(text) = of_group(rows, &volume, spec)? {
-            return Ok(Some(text));
-        }
     }
     Ok(None)
 }
 
-/// Why the last backup of a volume has not captured its whole group, if that still holds.
-fn of_group(rows: &View, volume: &Volume, spec: &JobSpec) -> Result<Option<String>, Fault> {
-    let (group, other_owner) = (companions::group(spec), status(volume).apart_from);
-    if group.is_empty() || other_owner.is_empty() {
-        return Ok(None);
-    }
-    let Some(other) = volume::of_owner(rows, &other_owner)? else { return Ok(None) };
-    let other_spec = companions::spec_of(rows, &other)?;
-    if companions::group(&other_spec) != group {
-        return Ok(None);
-    }
-    let (owner, home) = (volume.owner(), volume.home);
-    let why = match companions::why_apart(rows, volume, spec, &other, &other_spec)? {
-        Some(Apart::Workers) => {
-            format!("they are on different workers. To join them: cairn volume move {other_owner} --to {home}")
+/// The jobs whose volumes are not captured at the moment of their group, each with the end of a sentence about it. All are
+/// compared with the group's first volume, so that the remedies do not contradict each other.
+pub(super) fn of_groups(rows: &View) -> Result<BTreeMap<String, String>, Fault> {
+    let mut found = BTreeMap::new();
+    for ((_, group), members) in companions::groups(rows)? {
+        let Some((first, first_spec)) = members.first() else { continue };
+        for (at, (volume, spec)) in members.iter().enumerate().skip(1) {
+            let (owner, home) = (volume.owner(), first.home);
+            let why = match companions::why_apart(rows, first, first_spec, volume, spec)? {
+                Some(Apart::Workers) => {
+                    format!("they are on different workers. To join them: cairn volume move {owner} --to {home}")
+                }
+                Some(Apart::Access) => "their jobs differ in backup.to, backup.env or run_as. Make those equal".into(),
+                Some(Apart::OldWorker) => format!("worker {} needs an upgrade", worker::title_of(rows, NodeId(home))?),
+                None if at >= BACKUP_GROUP_MAX => format!("a group has at most {BACKUP_GROUP_MAX} volumes"),
+                None => continue,
+            };
+            let text = format!("backs {owner} up at other moments than {} of its group {group}: {why}", first.owner());
+            found.entry(volume.job.clone()).or_insert(text);
         }
-        Some(Apart::Access) => "their jobs differ in backup.to, backup.env or run_as. Make those equal".into(),
-        Some(Apart::OldWorker) => format!("worker {} needs an upgrade", worker::title_of(rows, NodeId(home))?),
-        None => format!(
-            "a group has at most {BACKUP_GROUP_MAX} volumes, or has changed since. To try now: cairn volume backup {owner}"
-        ),
-    };
-    Ok(Some(format!("backs {owner} up at other moments than {other_owner} of its group {group}: {why}")))
+    }
+    Ok(found)
 }
 
 /// What is wrong with the repository of a job's backups, as the end of a sentence about the job.

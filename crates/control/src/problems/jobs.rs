@@ -43,6 +43,8 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
             waiting.entry((namespace, task.job.clone())).or_insert((0, task)).0 += 1;
         }
     })?;
+    // Most clusters have no group of backups, and need not read all volumes.
+    let mut split_groups = None;
     let mut asked = ListJobs::default();
     while let page = job::list(rows, &asked)?.jobs
         && !page.is_empty()
@@ -65,7 +67,14 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
                 found.extend(retrying.remove(name).or(rules.overrun(&job)?).map(|text| (Kind::JobStalled, text)));
             }
             let today = calendar::at(head, now).unwrap_or_default();
-            found.extend(super::backups::of_job(rows, &job, &spec, today)?.map(|text| (Kind::VolumeBackup, text)));
+            let mut backups = super::backups::of_job(rows, &job, &spec, today)?;
+            if backups.is_none() && spec.backup.as_ref().is_some_and(|policy| !policy.group.is_empty()) {
+                if split_groups.is_none() {
+                    split_groups = Some(super::backups::of_groups(rows)?);
+                }
+                backups = split_groups.as_mut().and_then(|texts| texts.remove(name));
+            }
+            found.extend(backups.map(|text| (Kind::VolumeBackup, text)));
             let repository = super::backups::of_repository(rows, &job, &spec, today)?;
             found.extend(repository.map(|text| (Kind::BackupRepository, text)));
             found.extend(rules.stalled_order(&job)?.map(|text| (Kind::ServiceImpaired, text)));

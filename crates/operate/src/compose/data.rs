@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_compose::Project;
 use cairn_jobs::{note, warning};
-use cairn_model::proto::v1::{BackupVerb, DeployState, RunBackup, Volume, WorkerStatus};
+use cairn_model::proto::v1::{BackupVerb, DeployState, JobSpec, RunBackup, Volume, WorkerStatus};
 use cairn_model::rules::backup::uses_place;
 use cairn_model::rules::namespace;
 use cairn_model::rules::volume::sharing::owners_of_job;
 use cairn_worker::repository::volume::Listed;
 
+use super::omissions::Planned;
 use super::{Cluster, control};
 use crate::Failure;
 use crate::deploy::{Deployed, Record, unless};
@@ -176,6 +177,33 @@ impl Cluster<'_> {
                 let reply = self.client.get_job(&job).await?;
                 if !reply.is_held && reply.job.is_some_and(|job| job.stopped) {
                     backups::await_restore(&self.client, self.progress, &volume.owner()).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Warns if the volumes of a group are on different workers. The scheduler does not know of groups.
+    pub(super) async fn warn_of_split_groups(&self, planned: &Planned<'_>) -> Result<(), Failure> {
+        let group_of = |spec: &JobSpec| spec.backup.as_ref().map(|it| it.group.clone()).filter(|it| !it.is_empty());
+        if planned.values().all(|spec| group_of(spec).is_none()) {
+            return Ok(());
+        }
+        let mut firsts = BTreeMap::new();
+        for (job, volume) in self.volumes().await? {
+            if let Some(spec) = planned.get(&*job)
+                && let Some(group) = group_of(spec)
+                && volume.home != 0
+                && volume.place.is_some_and(|place| uses_place(spec, place))
+            {
+                let owner = volume.owner();
+                let (first, home) = firsts.entry(group).or_insert((owner.clone(), volume.home));
+                if *home != volume.home {
+                    warning!(
+                        self.progress,
+                        "{first} and {owner} are on different workers, so their backups have different moments; to join them: \
+                         cairn volume move {owner} --to {home}"
+                    );
                 }
             }
         }

@@ -211,6 +211,7 @@ impl<'a> Up<'a> {
                 row.unconfirmed_drops.retain(|drop| omissions::is_missing(drop, &planned));
             };
             cluster.update_history(settle).await?;
+            cluster.warn_of_split_groups(&planned).await?;
         }
         Ok(Done { changes, failures })
     }

@@ -150,7 +150,7 @@ fn start(
         cause: cause.into(),
         machine: machine(job).filter(|_| volume.place.is_none()),
         accepts_repository,
-        companions: companions.taken.iter().map(source_of).collect(),
+        companions: companions.iter().map(source_of).collect(),
         ..BackupWork::default()
     };
     if apply.has(format::REPOSITORIES) {
@@ -161,7 +161,7 @@ fn start(
     let (spec, options) = backup::process(policy, backup::run_as(job));
     let spec = TaskSpec { name: task_name(&work.source, "backup"), timeout_ms: timeout_ms(policy), ..spec };
     // No job is frozen for longer than it allows.
-    let policies = [policy].into_iter().chain(companions.taken.iter().map(|(_, policy)| policy));
+    let policies = [policy].into_iter().chain(companions.iter().flat_map(|(_, spec)| &spec.backup));
     let capture = policies.map(|it| Capture { freeze_limit_ms: it.freeze_limit_ms }).min_by_key(backup::freeze_limit);
     let options = TaskOptions { capture, backup: Some(work), ..options };
     let id = task::create(apply, Task { spec: Some(spec), options: Some(options), ..Task::default() })?;
@@ -169,11 +169,10 @@ fn start(
     if cause == BackupCause::Schedule {
         volume.backup.get_or_insert_default().scheduled_ms = calendar::now(&apply.head).unwrap_or_default().0;
     }
-    for mut volume in [volume].into_iter().chain(companions.taken.into_iter().map(|(other, _)| other)) {
+    for mut volume in [volume].into_iter().chain(companions.into_iter().map(|(other, _)| other)) {
         let status = volume.backup.get_or_insert_default();
         status.task = id.0;
         status.repository = repository_hash(&volume.job, &policy.repository);
-        status.apart_from.clone_from(&companions.apart_from);
         write(apply, &volume)?;
         event::note_job(apply, &volume.job, EventDetail::BackupStarted { owner: &volume.owner(), task: id.0 })?;
         continue_update(apply, &volume, id.0, None)?;

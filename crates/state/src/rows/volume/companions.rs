@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::BACKUP_GROUP_MAX;
-use cairn_model::proto::v1::{BackupPolicy, JobSpec, Volume};
+use cairn_model::proto::v1::{JobSpec, Volume};
 use cairn_model::rules::backup::{has_same_access, uses_place};
 use cairn_model::rules::{namespace, task};
 use cairn_model::table::Read;
@@ -28,39 +28,40 @@ pub enum Apart {
     OldWorker,
 }
 
-/// The other volumes of a group.
-#[derive(Default)]
-pub(crate) struct Companions {
-    /// Those that a new backup takes, each with its job's policy.
-    pub(crate) taken: Vec<(Volume, BackupPolicy)>,
-    /// The owner of one that no backup can take; empty if there is none.
-    pub(crate) apart_from: String,
+/// A volume, and the specification of its job.
+pub type Member = (Volume, JobSpec);
+
+/// The members of all groups, by namespace and name.
+pub fn groups(rows: &impl Read) -> Result<BTreeMap<(String, String), Vec<Member>>, Fault> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    let mut specs = BTreeMap::new();
+    for volume in all(rows)?.into_iter().filter(|volume| volume.is_made && !volume.is_deleted) {
+        if !specs.contains_key(&volume.job) {
+            specs.insert(volume.job.clone(), spec_of(rows, &volume)?);
+        }
+        let spec = &specs[&volume.job];
+        if !group(spec).is_empty() && is_used(rows, &volume, spec)? {
+            let key = (namespace::of(&volume.job).into(), group(spec).into());
+            groups.entry(key).or_default().push((volume, spec.clone()));
+        }
+    }
+    Ok(groups)
 }
 
-/// Finds the companions of a volume whose job has `spec`. One that another backup has is left to that.
-pub(crate) fn of(rows: &impl Read, volume: &Volume, spec: &JobSpec) -> Result<Companions, Fault> {
-    let mut companions = Companions::default();
+/// The companions that a new backup of a volume takes, if its job has `spec`. One that another backup has is left to that.
+pub(crate) fn of(rows: &impl Read, volume: &Volume, spec: &JobSpec) -> Result<Vec<Member>, Fault> {
+    let mut companions = Vec::new();
     if group(spec).is_empty() {
         return Ok(companions);
     }
-    let mut specs = BTreeMap::new();
-    for other in all(rows)? {
-        let is_usable = other.is_made && !other.is_deleted;
-        if !is_usable || other.name == volume.name || namespace::of(&other.job) != namespace::of(&volume.job) {
-            continue;
-        }
-        if !specs.contains_key(&other.job) {
-            specs.insert(other.job.clone(), spec_of(rows, &other)?);
-        }
-        let other_spec = &specs[&other.job];
-        if group(other_spec) != group(spec) || !is_used(rows, &other, other_spec)? {
-            continue;
-        }
-        let is_full = companions.taken.len() + 1 >= BACKUP_GROUP_MAX;
-        if is_full || why_apart(rows, volume, spec, &other, other_spec)?.is_some() {
-            companions.apart_from = other.owner();
-        } else if live_task(rows, &other)?.is_none() {
-            companions.taken.push((other, other_spec.backup.clone().unwrap_or_default()));
+    let key = (namespace::of(&volume.job).into(), group(spec).into());
+    for (other, other_spec) in groups(rows)?.remove(&key).unwrap_or_default() {
+        if other.name != volume.name
+            && companions.len() + 1 < BACKUP_GROUP_MAX
+            && why_apart(rows, volume, spec, &other, &other_spec)?.is_none()
+            && live_task(rows, &other)?.is_none()
+        {
+            companions.push((other, other_spec));
         }
     }
     Ok(companions)
@@ -78,7 +79,7 @@ pub fn group(spec: &JobSpec) -> &str {
 }
 
 /// The specification of a volume's job. It is empty once the job is being removed.
-pub fn spec_of(rows: &impl Read, volume: &Volume) -> Result<JobSpec, Fault> {
+fn spec_of(rows: &impl Read, volume: &Volume) -> Result<JobSpec, Fault> {
     let Some(job) = job::find(rows, &volume.job)?.filter(|job| !job.removed) else { return Ok(JobSpec::default()) };
     Ok(job::version(rows, &job.name, job.version)?.unwrap_or_default())
 }
