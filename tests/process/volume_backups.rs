@@ -1,9 +1,10 @@
 //! Backups of a service's volume with the real restic. They need root and cgroup v2.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::SystemTime;
 
 use serde_json::Value;
@@ -269,5 +270,14 @@ fn a_group_of_volumes_is_backed_up_and_restored_as_one_moment() {
     site.says(0, "compose -p shop backup", "were captured at different moments");
     until("that is a problem", || site.server.status().to_string().contains("cairn volume move shop-web/0 --to 2"));
     site.says(1, "compose -p shop restore", &format!("--backup {}", stored[1]["backup"]["id"].as_str().unwrap()));
-    site.cairn(0, "compose -p shop restore --mixed");
+
+    // A restore that is killed in the middle leaves a project that does not start by accident.
+    let mut restore = site.command("compose -p shop restore --mixed").stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(restore.stderr.take().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().starts_with("restoring ")));
+    restore.kill().unwrap();
+    restore.wait().unwrap();
+    site.says(1, "compose -p shop start", "has not finished");
+    site.cairn(0, "compose -p shop restore --abandon");
+    site.cairn(0, "compose -p shop start");
 }

@@ -1,5 +1,7 @@
 //! What happens to the drill's project, what its users do about it, and what they must find afterwards.
 
+use std::time::Duration;
+
 use cairn_model::ids::NodeId;
 use cairn_model::io::BoxError;
 use cairn_model::proto::v1::{RestoreHold, VolumeOrder, WorkerStatus, volume_order};
@@ -201,9 +203,17 @@ impl Drill {
         let restore = Command::RestoreAll { allows_mix: !is_together };
         if self.rng.chance(300) {
             // A user who gives a restore up must not lose what is written afterwards.
-            self.interrupt(&restore).await;
-            self.must(&Command::Start).await?;
             let volumes = |it: &Self| [DB, FILES].map(|owner| it.ledger.bank().last_start(owner).map(|it| it.volume));
+            let before = volumes(self);
+            self.interrupt(&restore).await;
+            // A request that was sent before the kill may still arrive.
+            sleep(Duration::from_secs(5)).await;
+            if self.finish(0, &Command::Start).await?.is_err() {
+                self.must(&Command::AbandonRestore).await?;
+                self.must(&Command::Start).await?;
+            } else if (volumes(self)[0] == before[0]) != (volumes(self)[1] == before[1]) {
+                return Err("a project that is half restored has started".into());
+            }
             let started = volumes(self);
             sleep(SETTLED_MAX).await;
             if volumes(self) != started {

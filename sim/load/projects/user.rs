@@ -30,6 +30,7 @@ pub(super) enum Command {
     Restore { backup: String },
     BackUpAll,
     RestoreAll { allows_mix: bool },
+    AbandonRestore,
     Start,
     Drain(NodeId),
 }
@@ -82,6 +83,7 @@ impl User {
                 let backups = project.choose_backups(Choice { allows_mix: *allows_mix, ..Choice::default() }).await?;
                 project.restore(None, &backups).await?.result
             }
+            Command::AbandonRestore => project.await?.abandon_restore().await?.result,
             Command::Start => control::start(&project.await?, None, &[], false).await.map(drop),
             Command::Drain(worker) => {
                 Drain { worker: *worker, waits: true, waits_for_tasks: true, moves_volumes: true }

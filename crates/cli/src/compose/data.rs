@@ -18,12 +18,15 @@ pub(crate) struct Restore {
     /// Id of a backup of any of the volumes; all are restored to its moment [default: the newest]
     #[arg(long, value_name = "ID", conflicts_with = "at", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     backup: Option<String>,
-    /// Restore each volume's last backup, even if they are of different moments
+    /// Allow different moments: each volume gets its last backup, or the one that is nearest to --backup
     #[arg(long)]
     mixed: bool,
     /// Show which backups would be restored, and change nothing
     #[arg(long)]
     dry_run: bool,
+    /// Give up a restore that has not finished, so that the project can start with its volumes as they are
+    #[arg(long, conflicts_with_all = ["at", "backup", "mixed", "dry_run"])]
+    abandon: bool,
 }
 
 pub(super) async fn back_up(cluster: &Cluster<'_>, output: Output) -> Result<(), Failure> {
@@ -34,6 +37,15 @@ pub(super) async fn back_up(cluster: &Cluster<'_>, output: Output) -> Result<(),
 impl Restore {
     pub(super) async fn run(&self, source: &Source, connection: &Connection) -> Result<i32, Failure> {
         let (mut cluster, project) = source.open(connection).await?;
+        if self.abandon {
+            let deployed = cluster.abandon_restore().await?;
+            if deployed.is_superseded {
+                return Ok(crate::job::deploys::SUPERSEDED);
+            }
+            deployed.result?;
+            tell!("project {} can be started; its volumes may be of different moments", cluster.project);
+            return Ok(0);
+        }
         let id = self.backup.as_deref().unwrap_or_default();
         let backups =
             cluster.choose_backups(Choice { until_ms: self.at.unwrap_or(0), id, allows_mix: self.mixed }).await?;
@@ -41,7 +53,7 @@ impl Restore {
             print(connection.output, &backups);
             return Ok(0);
         }
-        let advice = "its volumes may not match, so run this command again before you start it";
+        let advice = "its volumes may not match, so run this command again";
         let deployed = unless_interrupted(cluster.restore(project.as_ref(), &backups), advice).await?;
         if deployed.is_superseded {
             tell!("warning: the project's volumes may not match; to restore all, run this command again");

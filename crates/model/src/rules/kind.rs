@@ -276,7 +276,7 @@ fn of_project(put: &crate::proto::v1::PutProject) -> Growth {
 
 fn format_of_project(put: &crate::proto::v1::PutProject) -> u32 {
     let has_history = |it: &crate::proto::v1::Project| {
-        it.is_unsettled || !it.checkpoints.is_empty() || !it.unconfirmed_drops.is_empty()
+        it.is_unsettled || it.is_half_restored || !it.checkpoints.is_empty() || !it.unconfirmed_drops.is_empty()
     };
     if !put.deploy.is_empty() || put.project.iter().any(has_history) {
         format::PLANNED_DEPLOYS

@@ -89,6 +89,7 @@ impl<'a> Cluster<'a> {
             let stored = self.client.get_project(&self.project).await?.unwrap_or_default();
             self.row.checkpoints = stored.checkpoints;
             self.row.is_unsettled = stored.is_unsettled;
+            self.row.is_half_restored = stored.is_half_restored;
         }
         Ok(())
     }

@@ -64,7 +64,7 @@ pub async fn start(
     if jobs.is_empty() {
         return Err(Failure::Refused(format!("project {} has no jobs; first: cairn compose up", cluster.project)));
     }
-    cluster.await_restores().await?;
+    cluster.check_whole()?;
     let start_one = async |name: &String| {
         let reply = client.get_job(name).await?;
         let spec = newest(&reply);

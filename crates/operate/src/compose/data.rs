@@ -37,7 +37,7 @@ pub struct Choice<'a> {
     pub until_ms: u64,
     /// The start of the id of any one backup, whose moment is meant; empty for none.
     pub id: &'a str,
-    /// Each volume gets its last backup up to that time, even if their moments differ.
+    /// The moments may differ. Each volume gets its last backup up to that time, or the one that is nearest to `id`.
     pub allows_mix: bool,
 }
 
@@ -137,47 +137,73 @@ impl Cluster<'_> {
         project: Option<&Project>,
         backups: &[Backup],
     ) -> Result<(), Failure> {
-        note!(self.progress, "stopping the project; until this command has succeeded, do not start it");
+        note!(self.progress, "stopping the project");
+        // From here on, no other command starts the project.
+        self.update_history(|row| row.is_half_restored = true).await?;
         control::stop(self, project, &[]).await?;
-        self.await_restores().await?;
+        self.await_downloads().await?;
         let offline = self.offline_workers().await?;
-        let mut homes = BTreeMap::new();
-        for Backup { owner, group, listed } in backups {
+        let mut done = Vec::<(&Backup, u64)>::new();
+        for backup in backups {
             record.check_running().await?;
+            let is_of_group = |other: &Backup| !backup.group.is_empty() && other.group == backup.group;
+            let before = self.client.get_volume(&backup.owner).await?.map_or(0, |volume| volume.home);
             // A volume whose worker is lost goes to the others of its group.
-            let is_lost = self.client.get_volume(owner).await?.is_some_and(|volume| offline.contains(&volume.home));
-            let worker = if is_lost && !group.is_empty() { homes.get(group).copied().unwrap_or(0) } else { 0 };
-            let request = RunBackup {
-                owner: owner.clone(),
-                verb: BackupVerb::Restore.into(),
-                id: listed.id.clone(),
-                worker,
-                ..RunBackup::default()
-            };
-            note!(self.progress, "restoring {owner}");
-            let restored = backups::restore(&self.client, self.progress, request).await.inspect_err(|_| {
-                warning!(
-                    self.progress,
-                    "the project is stopped, and its volumes may not match; run this command again"
-                );
-            })?;
-            homes.insert(group, restored.home);
+            let others = done.iter().find(|(other, _)| is_of_group(other)).map_or(0, |(_, home)| *home);
+            let home = self.replace_volume(backup, if offline.contains(&before) { others } else { 0 }).await?;
+            // If that worker is lost only now, so are the volumes that were just restored to it.
+            for (other, other_home) in done.iter_mut().filter(|(_, it)| *it == before && home != before) {
+                *other_home = self.replace_volume(other, if is_of_group(other) { home } else { 0 }).await?;
+            }
+            done.push((backup, home));
+        }
+        self.update_history(|row| row.is_half_restored = false).await
+    }
+
+    /// Restores one volume onto a worker, which the cluster chooses if it is 0. Returns that worker.
+    async fn replace_volume(&self, Backup { owner, listed, .. }: &Backup, worker: u64) -> Result<u64, Failure> {
+        let verb = BackupVerb::Restore.into();
+        let request = RunBackup { owner: owner.clone(), verb, id: listed.id.clone(), worker, ..RunBackup::default() };
+        note!(self.progress, "restoring {owner}");
+        let restored = backups::restore(&self.client, self.progress, request).await.inspect_err(|_| {
+            warning!(self.progress, "the project is stopped, and its volumes may not match; run this command again");
+        })?;
+        Ok(restored.home)
+    }
+
+    /// Lets the project start with the volumes that an unfinished restore has left it.
+    pub async fn abandon_restore(&mut self) -> Result<Deployed<()>, Failure> {
+        if !self.row.is_half_restored {
+            return Err(Failure::Refused(format!("project {} has no unfinished restore", self.project)));
+        }
+        let record = self.begin_deploy(&[], "").await?;
+        let abandon = async {
+            record.take_over().await?;
+            unless(record.until_ended(), self.await_downloads()).await?;
+            Ok(self.update_row(|row| row.is_half_restored = false).await?)
+        };
+        let result = abandon.await;
+        Ok(record.finish(result, |()| DeployState::Succeeded, |(), _| "abandoned a restore".into()).await)
+    }
+
+    /// Refuses to start a project of which a restore may have replaced only some volumes.
+    pub(super) fn check_whole(&self) -> Result<(), Failure> {
+        if self.row.is_half_restored {
+            return Err(Failure::Refused(format!(
+                "a restore of project {0} has not finished, so its volumes may not match. Wait for it, or run it again. To \
+                 start with the volumes as they are, first: cairn compose -p {0} restore --abandon",
+                self.project
+            )));
         }
         Ok(())
     }
 
-    /// Waits for the downloads that an interrupted restore has left. Each would otherwise replace a volume while its service
-    /// runs again.
-    pub(super) async fn await_restores(&self) -> Result<(), Failure> {
-        if self.own().all(|(_, spec)| spec.backup.is_none()) {
-            return Ok(());
-        }
+    /// Waits for the download that an interrupted restore has left, which replaces a volume when it ends.
+    async fn await_downloads(&self) -> Result<(), Failure> {
         for (job, volume) in self.volumes().await? {
-            if self.own().any(|(name, spec)| *name == job && spec.backup.is_some()) {
-                let reply = self.client.get_job(&job).await?;
-                if !reply.is_held && reply.job.is_some_and(|job| job.stopped) {
-                    backups::await_restore(&self.client, self.progress, &volume.owner()).await?;
-                }
+            // In a held cluster, no task ends.
+            if self.own().any(|(name, _)| *name == job) && !self.client.get_job(&job).await?.is_held {
+                backups::await_restore(&self.client, self.progress, &volume.owner()).await?;
             }
         }
         Ok(())
@@ -289,7 +315,9 @@ fn choose(all: &[Series], choice: Choice<'_>) -> Result<Vec<Backup>, String> {
              backups {owner}"
         ));
     }
-    let chosen = last_of_each(all, until_ms)?;
+    // The backups of one command are seconds apart, in any order.
+    let is_around = choice.allows_mix && !choice.id.is_empty();
+    let chosen = if is_around { nearest_of_each(all, until_ms)? } else { last_of_each(all, until_ms)? };
     let Some((one, other)) = mixed(&chosen) else { return Ok(chosen) };
     if choice.allows_mix {
         return Ok(chosen);
@@ -322,6 +350,19 @@ fn time_of(all: &[Series], id: &str) -> Result<u64, String> {
         [] => Err(format!("no volume of the project has a backup with the id {id:?}; see: cairn volume backups")),
         _ => Err(format!("{} backups have an id that begins with {id}", found.len())),
     }
+}
+
+fn nearest_of_each(all: &[Series], at_ms: u64) -> Result<Vec<Backup>, String> {
+    let mut chosen = Vec::new();
+    for Series { owner, group, listing } in all {
+        let Some(listed) = listing.backups.iter().min_by_key(|backup| backup.at_ms.abs_diff(at_ms)) else {
+            return Err(format!(
+                "{owner} has no backup, so nothing is restored. To restore the others: cairn volume restore NAME"
+            ));
+        };
+        chosen.push(Backup { owner: owner.clone(), group: group.clone(), listed: listed.clone() });
+    }
+    Ok(chosen)
 }
 
 fn last_of_each(all: &[Series], until_ms: u64) -> Result<Vec<Backup>, String> {
@@ -368,6 +409,8 @@ mod tests {
         );
         assert_eq!(ids(&all, Choice { id: "a1", ..Choice::default() }).unwrap(), ["a1", "b1"]);
         assert_eq!(ids(&all, Choice { allows_mix: true, ..Choice::default() }).unwrap(), ["a4", "b3"]);
+        let apart = [series("a", "g", &[10]), series("b", "g", &[1, 12])];
+        assert_eq!(ids(&apart, Choice { id: "a10", allows_mix: true, until_ms: 0 }).unwrap(), ["a10", "b12"]);
         assert!(ids(&all, Choice { id: "b3", ..Choice::default() }).is_err());
         assert!(ids(&all, Choice { id: "a", ..Choice::default() }).unwrap_err().starts_with("3 backups"));
     }

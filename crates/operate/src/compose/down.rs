@@ -147,12 +147,13 @@ impl Cluster<'_> {
                 row.checkpoints.clear();
                 row.is_unsettled = false;
                 row.unconfirmed_drops.clear();
+                row.is_half_restored &= has_data;
             };
             return self.update_history(clear).await;
         }
         // Volumes without a row would be taken for those of a project of 0.4.
-        let row =
-            v1::Project { name: stored.name.clone(), ignores_restart: stored.ignores_restart, ..Default::default() };
+        let v1::Project { name, ignores_restart, is_half_restored, .. } = stored.clone();
+        let row = v1::Project { name, ignores_restart, is_half_restored, ..Default::default() };
         Ok(self.put_row(row, !has_data).await?)
     }
 }

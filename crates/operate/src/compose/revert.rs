@@ -75,6 +75,7 @@ impl Cluster<'_> {
                 "a revert of a project needs format {format} of the state: upgrade all members"
             )));
         }
+        self.check_whole()?;
         let Some(checkpoint) = self.row.checkpoints.last().cloned() else {
             return Err(Failure::Refused(format!(
                 "project {project} has no earlier deploy to return to; for one service, see: cairn job revert --help"
@@ -135,7 +136,6 @@ impl Cluster<'_> {
     ) -> Result<Done, Failure> {
         let Plan { checkpoint, changes, targets } = plan;
         plan::announce(self.progress, &changes);
-        self.await_restores().await?;
         if !changes.iter().any(Change::is_redefinition) {
             note!(
                 self.progress,

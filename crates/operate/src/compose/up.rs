@@ -99,6 +99,7 @@ impl<'a> Up<'a> {
     ) -> Result<Preparation<'a>, Failure> {
         project.activate(self.choices.services)?;
         let cluster = Cluster::read(client, progress, &project.name).await?;
+        cluster.check_whole()?;
         Preparation::new(cluster, self.workstation, project, &self.choices).await
     }
 
@@ -170,11 +171,11 @@ impl<'a> Up<'a> {
         confirmed: &[UnconfirmedDrop],
     ) -> Result<Done, Failure> {
         let Plan { mut services, imports, mut checked } = plan;
-        preparation.cluster.await_restores().await?;
         // An older deploy may have changed jobs since they were compared. From here on it cannot.
         let compared = preparation.cluster.jobs.clone();
         preparation.cluster.refresh().await?;
         let cluster = &preparation.cluster;
+        cluster.check_whole()?;
         self.allowed_drops(cluster, &checked)?;
         let changes = checked.changes();
         let is_overtaken = cluster.own().any(|(name, spec)| compared.get(name) != Some(spec));

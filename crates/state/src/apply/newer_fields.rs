@@ -151,6 +151,7 @@ fn drop_format_10(command: &mut v1::Command) {
             if let Some(project) = &mut put.project {
                 project.checkpoints.clear();
                 project.is_unsettled = false;
+                project.is_half_restored = false;
                 project.unconfirmed_drops.clear();
             }
         }
