@@ -89,6 +89,17 @@ pub(crate) fn open_log(disk: &dyn Disk) -> Result<Log, Fault> {
     };
     match log::repair(disk, &|installed| State::find_checkpoint(disk, installed)) {
         Ok(()) => Log::open(disk),
+        // The repair writes a new file beside the damaged one.
+        Err(why)
+            if disk
+                .free_bytes()
+                .is_ok_and(|free| disk.size(cairn_model::consensus::LOG_FILE).is_ok_and(|size| free < size)) =>
+        {
+            Err(Fault::new(format!(
+                "the log is damaged, and the disk has no room to repair it: {why}. Free as much space as the file `log` takes, \
+                 and start the node again"
+            )))
+        }
         Err(why) => Err(Fault::new(format!("{damage}. The member cannot repair it: {why}"))),
     }
 }

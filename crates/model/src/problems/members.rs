@@ -167,7 +167,10 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
             let (what, advice) = if id.0 == status.leader {
                 ("puts and tasks are refused", shrink)
             } else if own.applied_index + SUSPECT_BEHIND_ENTRIES <= status.commit_index {
-                ("it is behind, and no write commits if the quorum needs it", "Free space there")
+                (
+                    "it is behind, and no write commits if the quorum needs it",
+                    "Free space there, or delete keys and compact",
+                )
             } else {
                 ("it must not lead", shrink)
             };
