@@ -1,6 +1,7 @@
 //! What a cluster has of a project.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use cairn_compose::Project;
 use cairn_compose::application::Setting;
@@ -23,6 +24,8 @@ use crate::job::{self, POLL_INTERVAL};
 
 /// How many polls a worker has to report a volume: half a minute.
 const REPORT_POLLS: u32 = 150;
+/// A run that is still pending after this time fits on no worker.
+const PLACEMENT_PATIENCE: Duration = Duration::from_secs(3);
 
 /// What a cluster had of a project when it was read.
 pub struct Cluster<'a> {
@@ -147,8 +150,19 @@ impl<'a> Cluster<'a> {
         stored: &v1::GetJobReply,
         cancels: bool,
     ) -> Result<bool, Failure> {
-        let Some(run) = stored.runs.last().filter(|run| run.phase() == v1::RunPhase::Running) else { return Ok(false) };
-        let has_begun = run.steps.iter().any(|step| step.phase() == v1::TaskPhase::Running);
+        let live =
+            |reply: &v1::GetJobReply| reply.runs.last().filter(|run| run.phase() == v1::RunPhase::Running).cloned();
+        let has_step = |run: &v1::JobRun, phase| run.steps.iter().any(|step| step.phase() == phase);
+        let Some(mut run) = live(stored) else { return Ok(false) };
+        // The cluster lets only a run that fits nowhere give way, so one that is about to begin comes first, too.
+        let mut waited = Duration::ZERO;
+        while !cancels && has_step(&run, v1::TaskPhase::Pending) && waited < PLACEMENT_PATIENCE {
+            self.client.pause(POLL_INTERVAL).await;
+            waited += POLL_INTERVAL;
+            let Some(later) = live(&self.client.get_job(name).await?) else { return Ok(true) };
+            run = later;
+        }
+        let has_begun = has_step(&run, v1::TaskPhase::Running) || !cancels && has_step(&run, v1::TaskPhase::Assigned);
         if has_begun {
             let job = self.client.qualified(name);
             note!(self.progress, "{job}: an earlier run comes first; to end it: cairn job stop {job}");
