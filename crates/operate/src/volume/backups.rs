@@ -27,6 +27,8 @@ use crate::worker::title;
 
 /// How many backups of others may come before that of [`store_next`].
 const WAITS_MAX: u32 = 3;
+/// How often a list is asked for while its worker's output cannot be read.
+const LISTS_MAX: u32 = 3;
 
 /// Backs a volume up, and returns the backup unless the task's output was lost. `owner` includes its namespace.
 pub async fn store(
@@ -117,10 +119,17 @@ pub struct Listing {
 
 /// Lists the backups in a repository.
 pub async fn list(client: &Client, progress: &dyn Progress, request: RunBackup) -> Result<Listing, Failure> {
-    let Ended { task, backups, is_whole } = run(client, progress, request).await?;
-    if !is_whole {
-        return Err(Failure::Refused("the list did not arrive whole; try again".into()));
-    }
+    let mut tries = 0;
+    let (task, backups) = loop {
+        let Ended { task, backups, is_whole } = run(client, progress, request.clone()).await?;
+        tries += 1;
+        if is_whole {
+            break (task, backups);
+        }
+        if tries == LISTS_MAX {
+            return Err(Failure::Refused("the list did not arrive whole; try again".into()));
+        }
+    };
     // The cluster's knowledge is of another repository if the task has not confirmed the id.
     let is_expected = task.backup_report.as_ref().is_some_and(|report| !report.repository_id.is_empty());
     let work = backup::work(&task).cloned().unwrap_or_default();
