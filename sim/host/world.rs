@@ -451,7 +451,9 @@ impl Host {
         }
         self.trace.event(format_args!("fail-stop {}: {fault}", self.id));
         self.trace.note(|| Note::Host(self.id, "fail-stop"));
-        let (why, suffered) = (fault.to_string(), self.disk.suffered());
+        let (why, mut suffered) = (fault.to_string(), self.disk.suffered());
+        // A disk is not full while the node keeps space in reserve.
+        suffered.full &= !self.disk.has("ballast");
         self.fail_stops
             .lock()
             .unwrap()

@@ -136,6 +136,24 @@ fn a_follower_whose_disk_is_full_stays_up_and_catches_up() {
 }
 
 #[test]
+fn members_stay_up_if_their_disks_fill_between_two_measurements() {
+    simulate_with(
+        0..2,
+        |node| node,
+        |sim| {
+            sim.clone().run(|client| async move {
+                sim.wait(2).await;
+                sim.0.members.iter().for_each(|member| member.disk.set_free(0));
+                // The leader may have noticed, and refuse it.
+                let _ = client.put(b"key", &vec![1; 1 << 20], None).await;
+                sim.wait(2).await;
+                client.delete(b"key", None).await.unwrap();
+            })
+        },
+    );
+}
+
+#[test]
 fn deletions_reach_a_follower_that_has_no_room_for_the_entries_before_them() {
     const FLOOR: u64 = 64 << 20;
     simulate_with(

@@ -88,7 +88,7 @@ const KINDS: &[Kind] = &[
     },
     |d| Fault::Cut { links: Links::Swizzle { these: d.places() }, span: d.span() },
     |d| {
-        let left = *d.rng.pick(&[1 << 20, FREE_SPACE_FLOOR / 3, FREE_SPACE_FLOOR - 1, 2 * FREE_SPACE_FLOOR]);
+        let left = *d.rng.pick(&[0, 1 << 20, FREE_SPACE_FLOOR / 3, FREE_SPACE_FLOOR - 1, 2 * FREE_SPACE_FLOOR]);
         Fault::Full { node: d.place(), left, span: d.span() }
     },
     |d| {

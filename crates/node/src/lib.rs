@@ -18,6 +18,7 @@ extern crate cairn_model;
 mod acme;
 pub mod api;
 pub mod backups;
+mod ballast;
 mod builder;
 mod certificate;
 mod controllers;

@@ -24,7 +24,7 @@ use cairn_state::machine::SET_ASIDE;
 use cairn_state::member;
 use tonic::Request;
 
-const BALLAST: &str = "ballast";
+use crate::ballast;
 
 /// The reaction to a measurement of free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,11 +45,11 @@ fn step(free: u64, floor: u64, refusing: bool) -> Step {
     }
 }
 
-/// Deletes the ballast file if free space is below half of the floor. Returns whether it did.
-pub(crate) fn make_room(disk: &dyn Disk, floor: u64) -> bool {
-    let short = disk.free_bytes().is_ok_and(|free| free < floor / 2);
-    let have = || disk.list().is_ok_and(|names| names.iter().any(|name| name == BALLAST));
-    short && have() && disk.remove(BALLAST).is_ok()
+/// Deletes the ballast file if free space is below half of the floor.
+pub(crate) fn make_room(disk: &dyn Disk, floor: u64) {
+    if disk.free_bytes().is_ok_and(|free| free < floor / 2) {
+        ballast::release(disk);
+    }
 }
 
 /// Owns the ballast file, and checks on request how much space is free, and whether a damaged file takes some.
@@ -60,25 +60,14 @@ struct Keeper {
 }
 
 impl Keeper {
-    /// Creates the ballast file, if it fits above the floor.
-    fn set_aside(&self, free: u64) {
-        let disk = &self.server.io.disk;
-        let have = disk.list().is_ok_and(|names| names.iter().any(|name| name == BALLAST));
-        if !have
-            && free >= self.floor.saturating_add(BALLAST_BYTES)
-            && let Err(error) = disk.reserve(BALLAST, BALLAST_BYTES)
-        {
-            tracing::warn!(%error, "could not reserve disk space");
-        }
-    }
-
     fn look(&mut self) {
         let disk = self.server.io.disk.clone();
         let Ok(free) = disk.free_bytes() else { return self.server.note_free_space(u64::MAX) };
         self.server.metrics.free_bytes.set(i64::try_from(free).unwrap_or(i64::MAX));
         match step(free, self.floor, self.refusing) {
             Step::Stay if self.refusing => self.server.set_short_of_space(Some((free, self.floor))),
-            Step::Stay => self.set_aside(free),
+            Step::Stay if free >= self.floor.saturating_add(BALLAST_BYTES) => ballast::reserve(&*disk),
+            Step::Stay => {}
             Step::Accept => {
                 self.refusing = false;
                 self.server.set_short_of_space(None);
@@ -91,9 +80,7 @@ impl Keeper {
                 }
                 self.refusing = true;
                 self.server.set_short_of_space(Some((free, self.floor)));
-                if make_room(&*disk, self.floor) {
-                    tracing::error!(free, "released the reserved disk space");
-                }
+                make_room(&*disk, self.floor);
             }
         }
         self.server.note_free_space(free);

@@ -20,6 +20,7 @@ use futures_util::future::BoxFuture;
 use futures_util::future::OptionFuture;
 
 use crate::api::Health;
+use crate::ballast::WithBallast;
 use crate::identity::{check_role, draw_uuid, establish};
 use crate::join::{Joins, Whereabouts};
 use crate::relay::Relay;
@@ -62,7 +63,8 @@ impl NodeBuilder {
         let started = self.io.clock.now();
         let (listener, address) = self.bind().await?;
         let bound = listener.address();
-        let io = self.io;
+        let mut io = self.io;
+        io.disk = Arc::new(WithBallast(io.disk));
         let ingress = OptionFuture::from(self.ingress.as_ref().map(|address| io.network.bind(address))).await;
         let ingress = ingress.transpose().context(|| "start the ingress".into())?;
         let admin = OptionFuture::from(self.admin.as_ref().map(|address| io.network.bind(address))).await;

@@ -288,6 +288,11 @@ impl SimDisk {
         self.set_capacity(used + bytes);
     }
 
+    /// Whether a file exists.
+    pub fn has(&self, name: &str) -> bool {
+        self.state.lock().unwrap().directory.live().contains_key(name)
+    }
+
     /// The free space, in bytes.
     pub fn free(&self) -> u64 {
         let state = self.state.lock().unwrap();
