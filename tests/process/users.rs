@@ -4,6 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::process::{Output, Stdio};
 
 use super::running::{PATIENCE, Running, node, run, text, until};
+use super::secured::{CLUSTER_TOKEN, Secured};
 use super::{fails, http};
 
 /// Runs a command that reads a password.
@@ -169,4 +170,17 @@ fn users_do_what_they_may() {
     assert!(
         run(&with(&["kv", "get", "web/k"], &operator).iter().map(String::as_str).collect::<Vec<_>>()).status.success()
     );
+}
+
+#[test]
+fn a_deployer_sees_that_a_worker_with_the_clusters_token_answers() {
+    let cluster = Secured::start(&[]);
+    let _worker = cluster.worker("w1", Some(CLUSTER_TOKEN));
+    let deployer = cluster.role("deployer", "default", "deploy");
+    for user in [cluster.root(), deployer] {
+        until("both nodes answer", || {
+            let members = user.json("cluster status")["members"].as_array().cloned().unwrap();
+            members.len() == 2 && members.iter().all(|member| member["version"].is_string())
+        });
+    }
 }

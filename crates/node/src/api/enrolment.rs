@@ -9,7 +9,7 @@ use cairn_model::limits::PINNED_BYTES_MAX;
 use cairn_model::problems::members::explained;
 use cairn_model::proto::v1::enrolment_server::Enrolment;
 use cairn_model::proto::v1::{
-    AuthoritiesReply, AuthoritiesRequest, CertifyReply, CertifyRequest, MemberRole, ProbeWorkerReply,
+    AuthoritiesReply, AuthoritiesRequest, CertifyReply, CertifyRequest, Member, MemberRole, ProbeWorkerReply,
     ProbeWorkerRequest,
 };
 use cairn_sdk::client::Client;
@@ -34,9 +34,10 @@ pub(super) fn pins(server: &Server) -> Result<String, Status> {
 }
 
 impl EnrolmentService {
-    fn is_certified(&self, id: NodeId) -> Result<bool, Status> {
+    /// The row of a worker-only node.
+    fn worker(&self, id: NodeId) -> Result<Option<Member>, Status> {
         let found = member::find(&self.0.reader.shared_view().map_err(internal)?.1, id).map_err(internal)?;
-        Ok(found.is_some_and(|it| it.is_certified && it.role() == MemberRole::Worker))
+        Ok(found.filter(|it| it.role() == MemberRole::Worker))
     }
 }
 
@@ -55,7 +56,7 @@ impl Enrolment for EnrolmentService {
             .worker()
             .map(NodeId)
             .ok_or_else(|| Status::permission_denied("only a worker gets a certificate"))?;
-        if !self.is_certified(id)? {
+        if !self.worker(id)?.is_some_and(|it| it.is_certified) {
             return Err(Status::failed_precondition(format!(
                 "worker {id} was removed, or has a certificate of its own"
             )));
@@ -70,9 +71,8 @@ impl Enrolment for EnrolmentService {
     async fn probe(&self, request: Request<ProbeWorkerRequest>) -> Result<Response<ProbeWorkerReply>, Status> {
         let id = NodeId(request.get_ref().id);
         // A server's status has more than this caller may see.
-        let found = if self.is_certified(id)? { self.0.worker_channel(id)? } else { None };
-        let (_, channel) =
-            found.ok_or_else(|| Status::not_found(format!("there is no worker {id} with an issued certificate")))?;
+        let found = if self.worker(id)?.is_some() { self.0.worker_channel(id)? } else { None };
+        let (_, channel) = found.ok_or_else(|| Status::not_found(format!("there is no worker-only node {id}")))?;
         Ok(Response::new(match explained(self.0.io.clock.timeout(PROBE_TIMEOUT, Client::probe(channel)).await) {
             Ok((is_serving, status)) => ProbeWorkerReply { is_serving, status: Some(status), failure: String::new() },
             Err(failure) => ProbeWorkerReply { failure, ..ProbeWorkerReply::default() },

@@ -335,11 +335,20 @@ impl Client {
             // A worker with a credential of its own is not trusted with the client's.
             let channel = channel.map(|it| if member.credential > 0 { presenting(it, None) } else { self.signed(it) });
             let v1::Member { id, is_certified, .. } = *member;
+            let is_worker = member.role() == v1::MemberRole::Worker;
             async move {
                 if is_certified {
                     return self.probe_through_server(id).await.map_err(Status::unavailable);
                 }
-                Self::probe(channel.ok_or_else(|| Status::invalid_argument("invalid address"))?).await
+                let answer = Self::probe(channel.ok_or_else(|| Status::invalid_argument("invalid address"))?).await;
+                // A worker-only node knows no users, so it refuses their tokens.
+                if is_worker
+                    && answer.as_ref().is_err_and(|status| status.code() == tonic::Code::Unauthenticated)
+                    && let Ok(relayed) = self.probe_through_server(id).await
+                {
+                    return Ok(relayed);
+                }
+                answer
             }
         };
         let answers = members.iter().map(|member| {
