@@ -156,7 +156,8 @@ impl Cluster {
         self.execute(Kind::RaiseFormat(v1::RaiseFormat { to, members: vec![SERVER] }));
     }
 
-    pub(crate) fn set_member(&mut self, id: u64, role: MemberRole) {
+    /// Adds a member, or changes its role.
+    pub fn set_member(&mut self, id: u64, role: MemberRole) {
         let members =
             vec![v1::Member { id, address: format!("machine-{id}:1"), role: role.into(), ..Default::default() }];
         let change = v1::MemberChange { members, ..Default::default() }.encode_to_vec().into();

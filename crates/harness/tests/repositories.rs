@@ -3,13 +3,14 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cairn_control::controller::{self, Services};
 use cairn_control::problems::Findings;
 use cairn_model::problems::Kind;
 use cairn_model::proto::descriptors;
-use cairn_model::proto::v1::{BackupVerb, BackupWork, Task, reply};
+use cairn_model::proto::v1::{BackupVerb, BackupWork, MemberRole, Task, reply};
 use cairn_model::rules::backup::work;
 use cairn_model::time::ClusterTime;
 use cairn_state::format::{BACKUPS, NEWEST};
@@ -40,19 +41,22 @@ impl Cluster {
     }
 
     fn register(&mut self) {
-        for worker in [2, 3] {
-            let capacity = json!({"cpu_milli": 4000, "memory_bytes": 1u64 << 34, "disk_bytes": 1u64 << 40});
-            let offer =
-                json!({"worker": worker, "life": 1, "understands": 100, "capacity": capacity, "features": ["restic"]});
-            let epoch = cairn_state::worker::find(&self.0.view().1, cairn_model::ids::NodeId(worker)).unwrap();
-            match epoch {
-                Some(row) => {
-                    self.send(json!({"renew_worker": {"worker": worker, "epoch": row.epoch, "registered": offer}}))
-                }
-                None => self.send(json!({"register_worker": offer})),
+        self.register_worker(2);
+        self.register_worker(3);
+    }
+
+    fn register_worker(&mut self, worker: u64) {
+        let capacity = json!({"cpu_milli": 4000, "memory_bytes": 1u64 << 34, "disk_bytes": 1u64 << 40});
+        let offer =
+            json!({"worker": worker, "life": 1, "understands": 100, "capacity": capacity, "features": ["restic"]});
+        let epoch = cairn_state::worker::find(&self.0.view().1, cairn_model::ids::NodeId(worker)).unwrap();
+        match epoch {
+            Some(row) => {
+                self.send(json!({"renew_worker": {"worker": worker, "epoch": row.epoch, "registered": offer}}))
             }
-            .unwrap();
+            None => self.send(json!({"register_worker": offer})),
         }
+        .unwrap();
     }
 
     /// Lets time pass, and the leader do what is due. The instances start.
@@ -80,6 +84,18 @@ impl Cluster {
         let spec = json!({"name": name, "steps": [step], "service": {"count": count}, "backup": backup});
         self.send(json!({"put_job": {"spec": spec}})).unwrap();
         self.wait(Duration::ZERO);
+    }
+
+    fn put_unpinned(&mut self, name: &str, group: &str) {
+        let mut spec = member_of_group(name, "");
+        spec["steps"][0]["options"]["scheduling"] = Value::Null;
+        spec["steps"][0]["task"]["resources"] = json!({"cpu_milli": 100, "memory_bytes": 1 << 26});
+        spec["backup"]["group"] = json!(group);
+        self.send(json!({"put_job": {"spec": spec}})).unwrap();
+    }
+
+    fn homes(&self) -> BTreeSet<u64> {
+        cairn_state::volume::all(&self.0.view().1).unwrap().iter().map(|volume| volume.home).collect()
     }
 
     fn live(&self) -> Vec<Task> {
@@ -409,5 +425,44 @@ fn a_released_client_that_scales_a_job_keeps_its_group() {
         let rows = cluster.0.view().1;
         let spec = cairn_state::job::spec(&rows, &cairn_state::job::find(&rows, "db").unwrap().unwrap()).unwrap();
         assert_eq!(spec.backup.unwrap().group, group);
+    }
+}
+
+#[test]
+fn the_new_volumes_of_a_group_go_to_one_worker() {
+    for (group, homes) in [("shop", 1), ("", 2)] {
+        let mut cluster = Cluster::new(NEWEST);
+        for name in ["db", "web"] {
+            cluster.put_unpinned(name, group);
+        }
+        cluster.wait(Duration::ZERO);
+        assert_eq!(cluster.homes().len(), homes, "{group:?}");
+    }
+}
+
+#[test]
+fn the_volumes_of_a_group_are_moved_to_one_worker() {
+    for (group, targets) in [("shop", 1), ("", 2)] {
+        let mut cluster = Cluster::new(NEWEST);
+        cluster
+            .send(json!({"set_worker_status": {"worker": 3, "status": "WORKER_STATUS_DRAINING", "wish": true}}))
+            .unwrap();
+        for name in ["db", "web"] {
+            cluster.put_unpinned(name, group);
+        }
+        cluster.wait(Duration::ZERO);
+        assert_eq!(cluster.homes(), [2].into());
+        cluster
+            .send(json!({"set_worker_status": {"worker": 3, "status": "WORKER_STATUS_ONLINE", "wish": true}}))
+            .unwrap();
+        cluster.0.set_member(4, MemberRole::Worker);
+        cluster.register_worker(4);
+
+        for (id, volume) in (1..).zip(cairn_state::volume::all(&cluster.0.view().1).unwrap()) {
+            let order = json!({"id": id, "verb": "VERB_MOVE"});
+            cluster.send(json!({"order_volume": {"job": volume.owner(), "order": order}})).unwrap();
+        }
+        let volumes = cairn_state::volume::all(&cluster.0.view().1).unwrap();
+        assert_eq!(BTreeSet::from_iter(volumes.iter().map(|it| it.orders[0].to)).len(), targets, "{group:?}");
     }
 }

@@ -209,7 +209,7 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Warns if the volumes of a group are on different workers. The scheduler does not know of groups.
+    /// Warns if the volumes of a group are on different workers. The scheduler only prefers to keep them together.
     pub(super) async fn warn_of_split_groups(&self, planned: &Planned<'_>) -> Result<(), Failure> {
         let group_of = |spec: &JobSpec| spec.backup.as_ref().map(|it| it.group.clone()).filter(|it| !it.is_empty());
         if planned.values().all(|spec| group_of(spec).is_none()) {

@@ -1,9 +1,11 @@
 //! Derives the task of an instance from a version of its service.
 
 use cairn_model::error::Fault;
-use cairn_model::proto::v1::{Head, HealthCheck, Instance, Job, JobSpec, Task, TaskOptions, TaskSpec, health_check};
-use cairn_model::rules::format;
+use cairn_model::proto::v1::{
+    Affinity, Head, HealthCheck, Instance, Job, JobSpec, Task, TaskOptions, TaskSpec, health_check,
+};
 use cairn_model::rules::service::{owns_volume, program_of, volume_names};
+use cairn_model::rules::{format, namespace};
 use cairn_model::table::Read;
 
 use super::in_place;
@@ -36,6 +38,10 @@ pub fn prototype(
         false if options.guest.is_none() && head.format >= format::OWN_DISKS => Default::default(),
         false => (job.volume.clone(), job.home),
     };
+    // The instances of a larger service are spread instead.
+    if home == 0 && service.count == 1 && !service.on_all_workers && owns_volume(spec, place) {
+        prefer_backup_group(rows, job, spec, &mut options)?;
+    }
     let pinned_to = if service.on_all_workers { place.into() } else { 0 };
     let spread = service.spread;
     let program = program_of(spec);
@@ -60,6 +66,19 @@ pub fn prototype(
         instance.follows_on = home;
     }
     Ok(task)
+}
+
+/// Attracts a new volume to the worker of its `backup.group`, because a backup captures the volumes of one worker.
+fn prefer_backup_group(rows: &impl Read, job: &Job, spec: &JobSpec, options: &mut TaskOptions) -> Result<(), Fault> {
+    for other in volume::companions::of_other_jobs(rows, &job.name, spec)? {
+        let affinities = &mut options.scheduling.get_or_insert_default().affinities;
+        let name = namespace::split(&other.job).1;
+        if affinities.iter().all(|rule| rule.job != name) {
+            // It has the lowest weight, so that a user's own preferences can outweigh it.
+            affinities.push(Affinity { job: name.into(), weight: 1, ..Affinity::default() });
+        }
+    }
+    Ok(())
 }
 
 /// Without a check, an instance would get its route's requests before it listens. This one restarts nothing.

@@ -33,9 +33,26 @@ pub type Member = (Volume, JobSpec);
 
 /// The members of all groups, by namespace and name.
 pub fn groups(rows: &impl Read) -> Result<BTreeMap<(String, String), Vec<Member>>, Fault> {
+    group_volumes(rows, all(rows)?.into_iter().filter(|volume| volume.is_made))
+}
+
+/// The volumes of the other jobs in the group of `job`, also those that have no worker yet.
+pub(crate) fn of_other_jobs(rows: &impl Read, job: &str, spec: &JobSpec) -> Result<Vec<Volume>, Fault> {
+    if group(spec).is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut groups = group_volumes(rows, all(rows)?.into_iter().filter(|volume| volume.job != job))?;
+    let members = groups.remove(&(namespace::of(job).into(), group(spec).into())).unwrap_or_default();
+    Ok(members.into_iter().map(|(volume, _)| volume).take(BACKUP_GROUP_MAX).collect())
+}
+
+fn group_volumes(
+    rows: &impl Read,
+    volumes: impl Iterator<Item = Volume>,
+) -> Result<BTreeMap<(String, String), Vec<Member>>, Fault> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     let mut specs = BTreeMap::new();
-    for volume in all(rows)?.into_iter().filter(|volume| volume.is_made && !volume.is_deleted) {
+    for volume in volumes.filter(|volume| !volume.is_deleted) {
         if !specs.contains_key(&volume.job) {
             specs.insert(volume.job.clone(), spec_of(rows, &volume)?);
         }

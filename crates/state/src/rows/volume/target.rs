@@ -51,7 +51,8 @@ fn destination(volume: &Volume) -> Option<u64> {
 }
 
 /// The worker `wanted` if the volume's instance fits there. For 0 the best that fits: the one with the fewest other
-/// volumes of the service in its zone and on itself, and then with the most free memory.
+/// volumes of the service in its zone and on itself, then with the most of its `backup.group`, and then with the most
+/// free memory.
 pub(crate) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Result<Result<u64, String>, Fault> {
     let rows = at.rows;
     // The volumes of a service outlive it.
@@ -125,6 +126,7 @@ pub(crate) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
     workers.retain(|worker| worker.id != volume.home && [0, worker.id].contains(&wanted));
     reserve_for_others(rows, volume, &mut workers)?;
     let spread = spec.service.as_ref().map_or("", |service| &service.spread);
+    let backed_up_with = super::companions::of_other_jobs(rows, &volume.job, &spec)?;
     let rank = |worker: &&Worker| {
         let zone = |worker| if spread.is_empty() { None } else { scheduling::label(worker, spread) };
         let in_zone = siblings.iter().filter_map(|id| member(*id)).filter(|other| zone(other) == zone(worker)).count();
@@ -132,6 +134,7 @@ pub(crate) fn choose(at: &At<'_, impl Read>, volume: &Volume, wanted: u64) -> Re
         (
             group.elsewhere.iter().any(|other| other.home == worker.id),
             Reverse((in_zone, on_worker)),
+            backed_up_with.iter().filter(|other| destination(other).unwrap_or(other.home) == worker.id).count(),
             worker::remaining(worker).memory_bytes,
         )
     };
