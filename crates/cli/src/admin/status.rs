@@ -224,7 +224,7 @@ impl<'a> ClusterView<'a> {
                 newest_format: own.and_then(newest_format),
                 health: health_name(member, row.is_revoked, answer),
                 short_of_space: own.and_then(|own| own.short_of_space),
-                applied_index: own.filter(|_| is_server(member)).map(|own| own.applied_index),
+                applied_index: if is_server(member) { own.map(|own| own.applied_index) } else { None },
                 version: own.map(|own| &*own.version),
             })
         });

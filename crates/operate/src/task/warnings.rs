@@ -35,7 +35,10 @@ async fn warn_of_limits(
     spec: Option<&TaskSpec>,
     options: Option<&TaskOptions>,
 ) {
-    let Some(spec) = spec.filter(|_| options.is_some_and(|options| options.limits.is_some())) else { return };
+    if options.is_none_or(|options| options.limits.is_none()) {
+        return;
+    }
+    let Some(spec) = spec else { return };
     let Ok(mut workers) = client.list_workers().await else { return };
     workers.retain(|worker| {
         spec.features.iter().all(|name| worker.features.contains(name))

@@ -275,8 +275,10 @@ async fn check_success(client: &Client, task: &Task) -> Result<(), Failure> {
         return Err(Failure::Refused(format!("{name} was lost with worker {worker}; see: cairn worker list")));
     }
     if task.phase() != TaskPhase::Succeeded || task.stop_wanted {
-        let exit = task.attempts.last().and_then(|attempt| attempt.exit.as_ref()).filter(|_| !task.stop_wanted);
-        let why = exit.map_or("was stopped".into(), cairn_model::problems::exit_text);
+        let why = match task.attempts.last().and_then(|attempt| attempt.exit.as_ref()) {
+            Some(exit) if !task.stop_wanted => cairn_model::problems::exit_text(exit),
+            Some(_) | None => "was stopped".into(),
+        };
         return Err(Failure::Refused(format!("{} {why}", task::name(task))));
     }
     Ok(())
@@ -298,8 +300,8 @@ async fn start_and_follow<'a>(
 
 /// The worker with which a task was lost, unless a user has stopped the task.
 fn lost_on(task: &Task) -> Option<u64> {
-    let attempt = task.attempts.last().filter(|_| !task.stop_wanted)?;
-    (attempt.exit.as_ref()?.reason() == Reason::Lost).then_some(attempt.worker)
+    let attempt = task.attempts.last()?;
+    (attempt.exit.as_ref()?.reason() == Reason::Lost && !task.stop_wanted).then_some(attempt.worker)
 }
 
 /// Passes a task's progress on, and keeps its result.

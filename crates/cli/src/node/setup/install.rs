@@ -73,7 +73,10 @@ impl<'a> Target<'a> {
         if self.is_server() {
             return Err(Fault::new(format!("{host} has a sealing key, so it is a server; nothing is changed")));
         }
-        let Some(text) = self.found.files.get(CONFIGURATION).filter(|_| !self.is_fresh()) else { return Ok(()) };
+        if self.is_fresh() {
+            return Ok(());
+        }
+        let Some(text) = self.found.files.get(CONFIGURATION) else { return Ok(()) };
         let config = Config::parse(&format!("{CONFIG_DIR}/{CONFIGURATION} on {host}"), &String::from_utf8_lossy(text))?;
         if config.role != Some(Role::Worker) || !config.join.iter().flatten().any(|it| endpoints.contains(it)) {
             return Err(Fault::new(format!(
