@@ -19,22 +19,46 @@ use cairn_model::proto::v1::{EnvVar, File, Image, Package};
 use cairn_operate::workstation::{Blob, Blobs, LocalJob};
 use cairn_operate::{Failure, Workstation};
 use cairn_sdk::client::Client;
+use tokio::sync::Semaphore;
 
 use super::blobs::hash_of;
+use super::timer::sleep;
 use crate::oracle::served::CONTENT;
 use crate::record::trace::Trace;
 
 const LAYER: &str = "sound layer";
+/// About as many messages as a command prints.
+const MESSAGES_MAX: u64 = 10;
 
 /// Its messages go to the trace.
 pub(crate) struct SimWorkstation {
     pub(crate) name: &'static str,
     pub(crate) trace: Arc<Trace>,
+    /// Has a permit for each message.
+    messages: Semaphore,
+}
+
+impl SimWorkstation {
+    pub(crate) fn new(name: &'static str, trace: Arc<Trace>) -> Self {
+        Self { name, trace, messages: Semaphore::new(0) }
+    }
+
+    /// Waits for some point of a command that starts now. Most of its time is spent in waits, so half of the points follow
+    /// one of its messages instead: those come between its steps.
+    pub(crate) async fn await_any_point(&self, rng: &mut RngStream) {
+        self.messages.forget_permits(usize::MAX);
+        if rng.chance(500) {
+            return sleep(draw_kill_time(rng)).await;
+        }
+        let _ = self.messages.acquire_many(rng.range(1, MESSAGES_MAX) as u32).await;
+        sleep(Duration::from_millis(rng.range(0, 1) * rng.range(0, 200))).await;
+    }
 }
 
 impl Progress for SimWorkstation {
     fn report(&self, level: Level, text: String) {
         self.trace.event(format_args!("{} {level:?}: {text}", self.name));
+        self.messages.add_permits(1);
     }
 }
 

@@ -101,7 +101,7 @@ impl Load for Applies {
             let (client, node) = run.client(CLIENT_TIMEOUT);
             let (cluster, mut rng) = (run.cluster.clone(), run.rng(name));
             let pipeline = move |goes_on: GoesOn| async move {
-                let workstation = SimWorkstation { name, trace: cluster.world.trace.clone() };
+                let workstation = SimWorkstation::new(name, cluster.world.trace.clone());
                 for _ in (0..APPLIES_MAX).take_while(|_| goes_on()) {
                     let now_ms = TimeHandle::current().elapsed().as_millis() as u64;
                     let delay_max = *rng.pick(&[30, 300, 1_500]);
@@ -129,7 +129,7 @@ impl Load for Applies {
             if client.is_before(format::DEPLOYS).await.map_err(|error| error.to_string())? {
                 return Ok(());
             }
-            let workstation = SimWorkstation { name: "last apply", trace: cluster.world.trace.clone() };
+            let workstation = SimWorkstation::new("last apply", cluster.world.trace.clone());
             let commit = Commit { mark: "last".into(), jobs: &JOBS[..2] };
             let applied = commit.apply(&client, &workstation).await;
             let deploy = applied.map_err(|failure| format!("a repeated apply does not finish the job: {failure}"))?;

@@ -231,6 +231,7 @@ pub const MARKS: &[&str] = &[
     "a worker renewed its lease before its expiry was applied",
     "a worker was drained",
     "a worker was gone before it was given a task",
+    "a worker was lost during the restore of a project",
     "a worker was sent away by a server that was not up to date",
     "a worker without state came back after its lease",
     "a worker without state has moved",

@@ -1,20 +1,22 @@
 //! What happens to the drill's project, what its users do about it, and what they must find afterwards.
 
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_model::ids::NodeId;
 use cairn_model::io::BoxError;
 use cairn_model::proto::v1::{RestoreHold, VolumeOrder, WorkerStatus, volume_order};
 use cairn_node::{Origin, Role};
-use futures_util::future::join;
+use futures_util::future::{Either, join, select};
 
 use super::files::Release;
 use super::user::{Command, DB, FILES, Flags};
 use super::{COMMAND_MAX, Drill, SETTLED_MAX, up};
 use crate::host::restic::WRONG_PASSWORD;
-use crate::host::timer::sleep;
+use crate::host::timer::{sleep, timeout};
 use crate::host::workstation::draw_kill_time;
-use crate::host::world::{CLEAN_CUT, Down};
+use crate::host::world::{CLEAN_CUT, Down, Host};
 use crate::load::restores::boot;
 use crate::load::services::specs::{CRASHES, SICK};
 use crate::oracle::jobs::Patience;
@@ -182,10 +184,12 @@ impl Drill {
     async fn restore_all(&mut self) -> Result<(), BoxError> {
         let root = self.users[0].root.clone();
         let home = async |owner| Ok::<_, BoxError>(root.get_volume(owner).await?.unwrap_or_default().home);
-        if self.rng.chance(700) {
-            let (id, to) = (self.rng.bits().max(1), home(DB).await?);
+        if self.rng.chance(500) {
+            // With 0, the volume leaves its worker.
+            let to = if home(DB).await? == home(FILES).await? { 0 } else { home(DB).await? };
+            let id = self.rng.bits().max(1);
             let order = VolumeOrder { id, verb: volume_order::Verb::Move.into(), to, ..VolumeOrder::default() };
-            // It is refused if the volume is there already, and the simulated disks fail now and then.
+            // The simulated disks fail now and then.
             let _ = root.order_volume(FILES, order, |_| {}).await;
         }
         let is_together = home(DB).await? == home(FILES).await?;
@@ -201,7 +205,10 @@ impl Drill {
 
         let replaced = self.volume.take().unwrap_or_default();
         let restore = Command::RestoreAll { allows_mix: !is_together };
+        let mut lost = None;
         if self.rng.chance(300) {
+            lost = self.lose_worker_during(&restore).await?;
+        } else if self.rng.chance(600) {
             // A user who gives a restore up must not lose what is written afterwards.
             let volumes = |it: &Self| [DB, FILES].map(|owner| it.ledger.bank().last_start(owner).map(|it| it.volume));
             let before = volumes(self);
@@ -228,10 +235,36 @@ impl Drill {
                 return Err(format!("{owner} has found {found:?}, and its backup has {:?}", backup.accounts).into());
             }
         }
+        if let Some(host) = lost {
+            boot(&host, if self.servers.is_empty() { Role::default() } else { Role::Worker }, Origin::Existing);
+            sleep(SETTLED_MAX).await;
+        }
         if !self.has_copy(&replaced) {
             return Err(format!("the restore has not kept {replaced} aside").into());
         }
         self.expect_live(self.live.clone()).await
+    }
+
+    /// Cuts the power of the database's host during a command, which may then fail, but must end. Returns that host.
+    async fn lose_worker_during(&mut self, command: &Command) -> Result<Option<Arc<Host>>, BoxError> {
+        let homes = self.hosts_of("shop-db");
+        let Some(host) = self.hosts.iter().find(|host| homes.contains(&host.id)).cloned() else { return Ok(None) };
+        let user = &self.users[1];
+        let run = pin!(timeout(COMMAND_MAX, user.run(command)));
+        let ended = match select(pin!(user.workstation.await_any_point(&mut self.rng)), run).await {
+            Either::Left(((), run)) => {
+                host.down(Down::Power(CLEAN_CUT));
+                run.await
+            }
+            Either::Right(_) => return Ok(None),
+        };
+        if ended.is_err() {
+            return Err(format!("{command:?} does not end after the loss of a worker").into());
+        }
+        sometimes!("a worker was lost during the restore of a project");
+        // The user repeats the command once the worker is shown as offline.
+        sleep(SETTLED_MAX).await;
+        Ok(Some(host))
     }
 
     /// Replaces the server by a held copy. A deploy then waits for nothing, and takes effect at the release.

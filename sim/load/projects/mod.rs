@@ -13,6 +13,7 @@ mod incidents;
 mod user;
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use cairn_model::proto::v1::{CreateToken, NamespaceGrant, NamespacePermission};
 use cairn_model::rules::task;
 use cairn_node::{Origin, Role};
 use cairn_sdk::client::Client;
+use futures_util::future::{Either, select};
 
 use self::files::{PORT, REPOSITORY, Release, SITE};
 use self::user::{Command, DB, Flags, User};
@@ -32,7 +34,7 @@ use super::restores::boot;
 use super::users::add_role;
 use crate::host::network::HostId;
 use crate::host::timer::{sleep, timeout};
-use crate::host::workstation::{SimWorkstation, draw_kill_time, locally};
+use crate::host::workstation::{SimWorkstation, locally};
 use crate::host::world::{CLEAN_CUT, Down, Host};
 use crate::oracle::attempts::Ledger;
 use crate::oracle::jobs::Patience;
@@ -69,7 +71,7 @@ impl Load for Projects {
         let users = ["ann", "bob"].map(|name| User {
             client: Client::new(io.clone(), &endpoints, CALL_MAX),
             root: Client::new(io.clone(), &endpoints, CALL_MAX),
-            workstation: SimWorkstation { name, trace: world.trace.clone() },
+            workstation: SimWorkstation::new(name, world.trace.clone()),
             has_docker_defaults,
         });
         let all = [&hosts[..], &servers].concat();
@@ -179,9 +181,14 @@ impl Drill {
 
     /// Runs a command, and kills it. Returns whether it has succeeded, if it has ended before that.
     async fn interrupt(&mut self, command: &Command) -> Option<bool> {
-        let result = timeout(draw_kill_time(&mut self.rng), self.users[1].run(command)).await;
-        sometimes!(result.is_err(), "a procedure of the command line was killed");
-        Some(result.ok()?.is_ok())
+        let user = &self.users[1];
+        match select(pin!(user.workstation.await_any_point(&mut self.rng)), pin!(user.run(command))).await {
+            Either::Left(_) => {
+                sometimes!("a procedure of the command line was killed");
+                None
+            }
+            Either::Right((result, _)) => Some(result.is_ok()),
+        }
     }
 
     /// A command must succeed, whatever became of an earlier run of it.
