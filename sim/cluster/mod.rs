@@ -344,7 +344,8 @@ impl Cluster {
                     }
                     drop((checks, probe));
                     member.backups.lock().unwrap().clear();
-                    node.stop().await;
+                    // As in `cairn start`, the files are closed when the process exits.
+                    node.shut_down().await;
                     // The channel would keep the node's files open.
                     drop(member.inside.lock().unwrap().take());
                     member.removed.fetch_or(removed, Ordering::Relaxed);

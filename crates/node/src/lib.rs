@@ -23,6 +23,8 @@ mod builder;
 mod certificate;
 mod controllers;
 mod deploys;
+#[doc(hidden)]
+pub mod disk;
 mod divergence;
 mod enrol;
 mod former;
@@ -82,6 +84,7 @@ pub use self::reset::reset;
 pub use self::restore::{restore, restore_etcd, restore_with};
 pub use self::shared::{Leadership, SharedNode};
 use crate::api::Health;
+use crate::disk::NodeDisk;
 use crate::remote::Remote;
 
 /// The handle that stops a running listener.
@@ -127,6 +130,7 @@ pub struct Membership {
 /// A running node. Dropping it cancels its tasks abruptly, like a crash; [`Node::stop`] shuts it down gracefully.
 pub struct Node {
     io: Io,
+    disk: Arc<NodeDisk>,
     identity: Identity,
     health: Health,
     address: Address,
@@ -287,7 +291,18 @@ impl Node {
 
     /// Shuts the node down gracefully. The node shuts its actor nodes down, stops accepting work, drains or [keeps](NodeBuilder::keep_tasks) its
     /// tasks, transfers leadership, makes its state durable, and finishes the calls in flight.
-    pub async fn stop(mut self) {
+    ///
+    /// When this returns, another node can start on the data directory, also if clients of this one are still held.
+    pub async fn stop(self) {
+        let disk = self.disk.clone();
+        let clock = self.io.clock.clone();
+        self.shut_down().await;
+        disk.release(&*clock).await;
+    }
+
+    /// Like [`Self::stop`], but leaves the files open until the process ends, for other work that still writes them.
+    #[doc(hidden)]
+    pub async fn shut_down(mut self) {
         self.health.end();
         let systems = std::mem::take(&mut *self.systems.lock().expect("no code panics while it holds the actor nodes"));
         for owner in systems.into_iter().rev() {

@@ -20,7 +20,7 @@ use futures_util::future::BoxFuture;
 use futures_util::future::OptionFuture;
 
 use crate::api::Health;
-use crate::ballast::WithBallast;
+use crate::disk::NodeDisk;
 use crate::identity::{check_role, draw_uuid, establish};
 use crate::join::{Joins, Whereabouts};
 use crate::relay::Relay;
@@ -50,21 +50,21 @@ impl NodeBuilder {
         Box::pin(self.boot())
     }
 
-    async fn boot(self) -> Result<Node, Fault> {
+    async fn boot(mut self) -> Result<Node, Fault> {
+        let disk = NodeDisk::install(&mut self.io);
         if self.role == Role::Worker {
             for (name, address) in [("ingress", &self.ingress), ("admin port", &self.admin)] {
                 let Some(address) = address else { continue };
                 return Err(Fault::new(format!("the {name} {address} needs a member; this node's role is worker")));
             }
-            return worker_only::start(self).await;
+            return worker_only::start(self, disk).await;
         }
         self.check()?;
         crate::enrol::join_token(&self.io, self.role)?;
         let started = self.io.clock.now();
         let (listener, address) = self.bind().await?;
         let bound = listener.address();
-        let mut io = self.io;
-        io.disk = Arc::new(WithBallast(io.disk));
+        let io = self.io;
         let ingress = OptionFuture::from(self.ingress.as_ref().map(|address| io.network.bind(address))).await;
         let ingress = ingress.transpose().context(|| "start the ingress".into())?;
         let admin = OptionFuture::from(self.admin.as_ref().map(|address| io.network.bind(address))).await;
@@ -225,6 +225,7 @@ impl NodeBuilder {
         let (address, advertised, keeps_tasks) = (bound, address, self.keeps_tasks);
         Ok(Node {
             io,
+            disk,
             identity,
             health,
             address,

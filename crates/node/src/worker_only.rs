@@ -21,12 +21,13 @@ use tokio::sync::mpsc;
 
 use crate::api::{Health, WorkerService};
 use crate::certificate::{self, Certified};
+use crate::disk::NodeDisk;
 use crate::enrol::Enrolled;
 use crate::remote::Remote;
 use crate::{Life, Node, NodeBuilder, Origin, Serving, api, enrol, join};
 
 /// Starts a worker-only node.
-pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
+pub(crate) async fn start(mut builder: NodeBuilder, disk: Arc<NodeDisk>) -> Result<Node, Fault> {
     builder.offer.check()?;
     builder.io = enrol::guard(builder.io)?;
     let (listener, address) = builder.bind().await?;
@@ -101,6 +102,7 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, Fault> {
     let (address, advertised) = (bound, address);
     Ok(Node {
         io,
+        disk,
         identity,
         health,
         address,

@@ -208,7 +208,8 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
         leave_watchdog(&node, data_dir, &options.access);
     }
     // A backup may hang in its file system.
-    let stop = futures_util::future::join(clock.timeout(STOP_TIMEOUT / 2, OptionFuture::from(backups)), node.stop());
+    let stop =
+        futures_util::future::join(clock.timeout(STOP_TIMEOUT / 2, OptionFuture::from(backups)), node.shut_down());
     tokio::select! {
         biased;
         result = signal() => {
