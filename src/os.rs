@@ -11,7 +11,6 @@ pub use cairn_cli::start_logging;
 #[doc(inline)]
 pub use cairn_drivers::node_io::io;
 use cairn_drivers::node_io::{LauncherSettings, launcher_with};
-use cairn_drivers::storage::data_dir;
 #[doc(inline)]
 pub use cairn_drivers::storage::sealing::AgeKeys;
 #[doc(inline)]
@@ -63,7 +62,7 @@ pub async fn open(dir: impl AsRef<Path>) -> Result<Node, Fault> {
     let (dir, listen) = (dir.as_ref(), "127.0.0.1:0".parse().context(|| "read an address".into())?);
     // A node that has just stopped may still be closing its files.
     for _ in 0..UNLOCK_POLLS {
-        if !data_dir::is_in_use(dir) {
+        if !cairn_sys::disk::is_in_use(dir) {
             break;
         }
         tokio::time::sleep(UNLOCK_POLL).await;

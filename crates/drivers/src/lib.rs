@@ -47,6 +47,7 @@ pub use cairn_sys::process::find_program;
 
 #[cfg(target_os = "linux")]
 pub use self::launcher::{Shims, shims};
-pub use self::storage::data_dir::DataDir;
 pub use self::storage::microvm::FirecrackerConfig;
 pub use self::storage::scratch::{FreshDir, time_syncs};
+#[doc(inline)]
+pub use cairn_sys::disk::DataDir;

@@ -1,6 +1,6 @@
-//! The operating system as a client needs it: clock, sockets, TLS, threads, signals and the terminal.
+//! The operating system: clock, sockets, TLS, threads, signals and the terminal, and with the feature `node` a data directory.
 //!
-//! It implements [I/O traits](cairn_model::io), and makes no decision that the simulator should run. A node's files and
+//! It implements [I/O traits](cairn_model::io), and makes no decision that the simulator should run. The files and
 //! the processes of tasks belong to `cairn-drivers`.
 //!
 //! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
@@ -9,6 +9,8 @@
 
 pub mod access;
 mod clock;
+#[cfg(feature = "node")]
+pub mod disk;
 mod net;
 pub mod process;
 pub mod terminal;

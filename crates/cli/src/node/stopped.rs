@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cairn_drivers::node_io;
-use cairn_drivers::storage::data_dir::stays_in_use;
 use cairn_model::error::{Context, Fault};
 use cairn_model::io::Topology;
 use cairn_model::io::{Clock, Launcher};
@@ -14,6 +13,7 @@ use cairn_model::proto::v1::exit::Reason;
 use cairn_node::Node;
 use cairn_node::watchdog::Watchdog;
 use cairn_sys::SystemClock;
+use cairn_sys::disk::stays_in_use;
 use cairn_sys::process::child;
 use clap::Args;
 

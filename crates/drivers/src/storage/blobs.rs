@@ -183,7 +183,7 @@ impl Blobs for BlobDir {
     }
 
     fn read_uncached(&self, hash: &str, offset: u64, bytes: usize) -> io::Result<Bytes> {
-        super::uncached::read(&self.files.join(plain(hash)?), offset, bytes).map(Bytes::from)
+        cairn_sys::disk::uncached::read(&self.files.join(plain(hash)?), offset, bytes).map(Bytes::from)
     }
 }
 

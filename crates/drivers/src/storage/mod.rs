@@ -1,11 +1,10 @@
-//! Files: a node's data directory, blobs and volumes, and the files that users name on the command line.
+//! Files: a node's blobs and volumes, and the files that users name on the command line.
 
 mod activity;
 pub mod archive;
 pub mod atomic;
 pub(crate) mod blobs;
 pub mod bundle;
-pub mod data_dir;
 pub mod encrypted;
 pub mod image;
 mod listings;
@@ -23,6 +22,5 @@ pub mod sealing;
 mod sizes;
 pub(crate) mod space;
 pub mod tree;
-mod uncached;
 pub mod user_files;
 pub mod volumes;

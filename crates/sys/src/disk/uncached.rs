@@ -13,7 +13,7 @@ use super::platform;
 const ALIGNMENT: usize = 4096;
 
 /// Reads up to `bytes` bytes at `offset`. The result is shorter only at the end of the file.
-pub(super) fn read(path: &Path, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
+pub fn read(path: &Path, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     match platform::open_direct(path).and_then(|file| read_aligned(&file, offset, bytes)) {
         // The file system has no direct I/O. Dropping the range from the cache does nearly as well.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {

@@ -1,5 +1,10 @@
 //! The data directory: [`Disk`] on the real file system.
 
+#[cfg_attr(target_os = "linux", path = "linux.rs")]
+#[cfg_attr(target_os = "macos", path = "macos.rs")]
+mod platform;
+pub mod uncached;
+
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -13,8 +18,6 @@ use cairn_model::consensus::{LOG_END_FILE, LOG_FILE};
 use cairn_model::error::{Context, Fault};
 use cairn_model::io::{Backend, Disk, unreadable};
 use redb::backends::FileBackend;
-
-use super::platform;
 
 /// The lock file that gives one process ownership of the directory.
 const LOCK: &str = "lock";
@@ -239,7 +242,7 @@ impl Disk for DataDir {
 
     fn read_uncached(&self, name: &str, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let path = self.path(name);
-        let found = super::uncached::read(&path, offset, out.len()).map_err(at(&path))?;
+        let found = uncached::read(&path, offset, out.len()).map_err(at(&path))?;
         io::Read::read_exact(&mut &*found, out).map_err(at(&path))
     }
 
