@@ -77,6 +77,7 @@ impl Worker {
     async fn join(fleet: Arc<Fleet>, number: u64) -> Arc<Self> {
         let request = v1::JoinRequest {
             wants_certificate: false,
+            replaces: false,
             uuid: u128::from(number + 1).to_be_bytes().to_vec().into(),
             // Servers call a worker only for the output of its tasks.
             address: format!("127.1.{}.{}:1", number / 250, number % 250 + 1),

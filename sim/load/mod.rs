@@ -20,6 +20,7 @@ mod networks;
 pub mod objects;
 mod operator;
 pub mod output;
+mod peers;
 mod placement;
 mod projects;
 pub mod protocol;
@@ -119,6 +120,7 @@ impl Loads {
             Arc::<users::Users>::default(),
             Arc::<user_leases::UserLeases>::default(),
             Arc::new(operator::Operator),
+            Arc::new(peers::Peers),
             Arc::new(restores::Restores),
             Arc::new(sites::Sites),
             // The hosts that are created after this one has begun have blobs and networks.

@@ -61,10 +61,12 @@ pub enum Extra {
     SyncedClocks,
     /// The procedures of the command line on a Compose project, on a small cluster of their own.
     Projects,
+    /// Servers with one list of peers, which are started, wiped and cut off in any order.
+    Peers,
 }
 
 /// Each load with the label of its draw, its share of the seeds in thousandths, and the stored plan that always has it.
-const EXTRAS: [(Extra, &str, u64, &str); 14] = [
+const EXTRAS: [(Extra, &str, u64, &str); 15] = [
     (Extra::Services, "services", 200, BACKUPS),
     (Extra::VolumeBackups, "has backups of volumes", 400, BACKUPS),
     (Extra::Vm, "vms", 300, ""),
@@ -79,6 +81,7 @@ const EXTRAS: [(Extra, &str, u64, &str); 14] = [
     (Extra::Failover, "", 0, one_machine::NAME),
     (Extra::SyncedClocks, "has synced clocks", 150, "timers-through-outages-and-a-wrong-clock"),
     (Extra::Projects, "has a project", 60, ""),
+    (Extra::Peers, "has peers", 60, ""),
 ];
 const NEED_SUBMITTERS: [Extra; 5] = [Extra::Services, Extra::Vm, Extra::Jobs, Extra::Workflows, Extra::Output];
 const BACKUPS: &str = "backups-and-restores";

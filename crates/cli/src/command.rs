@@ -65,6 +65,7 @@ pub(crate) enum Command {
         cairn start --data-dir n2 --listen 127.0.0.1:7401 --join 127.0.0.1:7400\n  \
         cairn start --data-dir n2 --listen 127.0.0.1:7401\n  \
         cairn start --data-dir w1 --listen 127.0.0.1:7410 --join 127.0.0.1:7400 --role worker\n  \
+        cairn start --config cairn.toml --peers s1:7400,s2:7400,s3:7400\n  \
         cairn start --config cairn.toml")]
     Start(Box<start::Start>),
     /// Stop the services and VMs that a stopped node has left running, as before a shutdown of the machine

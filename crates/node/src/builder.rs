@@ -52,6 +52,7 @@ pub struct NodeBuilder {
     pub(crate) listen: Address,
     pub(crate) advertise: Option<Address>,
     pub(crate) origin: Origin,
+    pub(crate) peers: Vec<Address>,
     pub(crate) election_timeout: Duration,
     pub(crate) voters_max: usize,
     pub(crate) retention: Retention,
@@ -101,6 +102,7 @@ impl NodeBuilder {
             listen,
             advertise: None,
             origin: Origin::Existing,
+            peers: Vec::new(),
             election_timeout: limits::ELECTION_TIMEOUT,
             voters_max: limits::VOTERS_TARGET_MAX,
             retention: Retention::default(),
@@ -150,6 +152,16 @@ impl NodeBuilder {
     /// Sets how the node gets an identity if it has none. Default: [`Origin::Existing`].
     pub fn origin(mut self, origin: Origin) -> Self {
         self.origin = origin;
+        self
+    }
+
+    /// Lists the addresses of all servers, in place of an [origin](Self::origin). Give each node the same list at every start.
+    ///
+    /// A server with an empty data directory joins the cluster of any peer, and replaces the member that had its address. If
+    /// all peers are empty, they found a cluster together. [`Self::start`] waits for that without a timeout, and logs why. A
+    /// worker-only node joins through the list. It has up to [`Self::voters_max`] addresses.
+    pub fn peers(mut self, peers: impl IntoIterator<Item = Address>) -> Self {
+        self.peers = peers.into_iter().collect();
         self
     }
 
@@ -418,6 +430,10 @@ impl NodeBuilder {
         within("election timeout", &self.election_timeout, timeouts)?;
         within("connection threads", &self.threads, 0..=limits::CONNECTION_THREADS_MAX)?;
         within("number of voters", &self.voters_max, 1..=limits::MEMBERS_MAX)?;
+        crate::peers::check(&self.peers, self.voters_max)?;
+        if self.standby && !self.peers.is_empty() {
+            return Err(Fault::new("all peers vote: let a standby join instead"));
+        }
         within("number of log entries kept", &self.retention.entries, 1..=u64::MAX)?;
         let Flow { append_bytes, appends, uncommitted_bytes, committed_bytes } = self.flow;
         within("bytes of an append message", &append_bytes, 1..=limits::APPEND_BYTES_MAX)?;

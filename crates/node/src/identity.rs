@@ -53,15 +53,10 @@ pub(crate) async fn establish(
     (address, joins): (&Address, Joins),
     executors: &[ExecutorVersion],
 ) -> Result<Identity, Fault> {
-    let place = io.disk.describe();
-    let names = io.disk.list().context(|| format!("list {place}"))?;
-    let imported = names.iter().find(|name| name.starts_with("state-") && **name != file_name(Index(0)));
+    if !matches!(origin, Origin::Join(_)) {
+        check_no_restore(io)?;
+    }
     match origin {
-        Origin::Existing | Origin::Bootstrap if let Some(name) = imported => {
-            return Err(Fault::new(format!(
-                "{place} holds a restore that did not finish. Run `cairn snapshot restore` again, or delete {name} there"
-            )));
-        }
         Origin::Existing => {
             return Err(Fault::new(format!(
                 "{} holds no member of a cluster. To found a new cluster, run `cairn init` once, or start with --bootstrap; to enter an \
@@ -92,4 +87,29 @@ pub(crate) async fn establish(
         }
     }
     log.identity()?.ok_or_else(|| Fault::new("the identity that was just written is gone"))
+}
+
+/// Stores the identity that a server has from its peers. All founders begin their logs with the same entries.
+pub(crate) fn establish_among_peers(log: &mut Log, joined: &JoinReply) -> Result<(), Fault> {
+    let mut entries = Vec::new();
+    if joined.is_founding {
+        // Raft adds one voter in an entry.
+        for (index, founder) in (1..).zip(&joined.members) {
+            let mut entry = genesis(founder);
+            entry.index = index;
+            entries.push(entry);
+        }
+    }
+    log.establish(joined, &entries)
+}
+
+pub(crate) fn check_no_restore(io: &Io) -> Result<(), Fault> {
+    let place = io.disk.describe();
+    let names = io.disk.list().context(|| format!("list {place}"))?;
+    match names.iter().find(|name| name.starts_with("state-") && **name != file_name(Index(0))) {
+        Some(name) => Err(Fault::new(format!(
+            "{place} holds a restore that did not finish. Run `cairn snapshot restore` again, or delete {name} there"
+        ))),
+        None => Ok(()),
+    }
 }

@@ -76,12 +76,7 @@ pub(crate) async fn ask(
     joins: Joins,
     executors: &[ExecutorVersion],
 ) -> Result<Result<JoinReply, Fault>, Fault> {
-    let (role, standby, format) = match joins {
-        Joins::Server { standby, format } => (MemberRole::Unspecified, standby, format),
-        // A worker has no state, so it has no format.
-        Joins::Worker { .. } => (MemberRole::Worker, false, 0),
-    };
-    let wants_certificate = joins == Joins::Worker { wants_certificate: true };
+    let request = request(uuid, address, joins, executors);
     let seeds: Vec<&Address> = seeds.iter().filter(|seed| *seed != address).collect();
     if seeds.is_empty() {
         return Err(Fault::new(format!(
@@ -98,39 +93,18 @@ pub(crate) async fn ask(
             turn += 1;
             seeds[(turn - 1) % seeds.len()].clone()
         });
-        let mut client = ClusterClient::new(io.network.connect(&target));
-        let (uuid, address) = (uuid.to_vec().into(), address.to_string());
-        let executors = executors.to_vec();
-        let mut request = Request::new(JoinRequest {
-            uuid,
-            address,
-            role: role.into(),
-            standby,
-            format,
-            executors,
-            wants_certificate,
-        });
-        request.set_timeout(REQUEST_TIMEOUT);
-        match io.clock.timeout(REQUEST_TIMEOUT, client.join(request)).await {
-            Ok(Ok(reply)) => return Ok(Ok(reply.into_inner())),
-            Ok(Err(status))
-                if matches!(
-                    status.code(),
-                    Code::FailedPrecondition
-                        | Code::AlreadyExists
-                        | Code::InvalidArgument
-                        | Code::Unauthenticated
-                        | Code::PermissionDenied
-                ) =>
-            {
-                return Ok(Err(Fault::new(format!("the cluster at {target} refused this node: {}", status.message()))));
+        match ask_once(io, &target, &request).await {
+            Ok(answer) => return Ok(answer),
+            Err(Retry { why, leader }) => {
+                last = why;
+                // A follower that names its leader is no reason to warn.
+                if hinted.is_none()
+                    && let Some(leader) = leader
+                {
+                    hints.push_back(leader);
+                    continue;
+                }
             }
-            Ok(Err(status)) => {
-                last = format!("{target}: {}", cairn_model::io::ChannelError::explain(&status));
-                let hint = status.metadata().get(LEADER_HINT).and_then(|value| value.to_str().ok()?.parse().ok());
-                hints.extend(hint.filter(|_| hinted.is_none()));
-            }
-            Err(_) => last = format!("{target}: no answer within {REQUEST_TIMEOUT:?}"),
         }
         if last != told {
             tracing::warn!(
@@ -144,6 +118,59 @@ pub(crate) async fn ask(
         }
     }
     Err(Fault::new(format!("could not join the cluster within {PATIENCE:?}; the last error: {last}")))
+}
+
+pub(crate) fn request(uuid: &[u8; 16], address: &Address, joins: Joins, executors: &[ExecutorVersion]) -> JoinRequest {
+    let (role, standby, format) = match joins {
+        Joins::Server { standby, format } => (MemberRole::Unspecified, standby, format),
+        // A worker has no state, so it has no format.
+        Joins::Worker { .. } => (MemberRole::Worker, false, 0),
+    };
+    JoinRequest {
+        uuid: uuid.to_vec().into(),
+        address: address.to_string(),
+        role: role.into(),
+        standby,
+        format,
+        executors: executors.to_vec(),
+        wants_certificate: joins == Joins::Worker { wants_certificate: true },
+        replaces: false,
+    }
+}
+
+/// A join request that was neither granted nor refused.
+pub(crate) struct Retry {
+    pub(crate) why: String,
+    pub(crate) leader: Option<Address>,
+}
+
+/// Sends a join request to one member. The inner error is the cluster's refusal.
+pub(crate) async fn ask_once(
+    io: &Io,
+    target: &Address,
+    request: &JoinRequest,
+) -> Result<Result<JoinReply, Fault>, Retry> {
+    let mut client = ClusterClient::new(io.network.connect(target));
+    let mut request = Request::new(request.clone());
+    request.set_timeout(REQUEST_TIMEOUT);
+    let status = match io.clock.timeout(REQUEST_TIMEOUT, client.join(request)).await {
+        Ok(Ok(reply)) => return Ok(Ok(reply.into_inner())),
+        Ok(Err(status)) => status,
+        Err(_) => return Err(Retry { why: format!("{target}: no answer within {REQUEST_TIMEOUT:?}"), leader: None }),
+    };
+    match status.code() {
+        Code::FailedPrecondition
+        | Code::AlreadyExists
+        | Code::InvalidArgument
+        | Code::Unauthenticated
+        | Code::PermissionDenied => {
+            Ok(Err(Fault::new(format!("the cluster at {target} refused this node: {}", status.message()))))
+        }
+        _ => Err(Retry {
+            why: format!("{target}: {}", cairn_model::io::ChannelError::explain(&status)),
+            leader: status.metadata().get(LEADER_HINT).and_then(|value| value.to_str().ok()?.parse().ok()),
+        }),
+    }
 }
 
 /// The addresses that a starting member uses to detect a duplicate of itself.

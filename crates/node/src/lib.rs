@@ -32,6 +32,7 @@ mod identity;
 mod join;
 pub mod needed_blobs;
 mod observe;
+mod peers;
 mod relay;
 pub mod remote;
 mod reset;

@@ -20,15 +20,16 @@ use futures_util::future::BoxFuture;
 use futures_util::future::OptionFuture;
 
 use crate::api::Health;
+use crate::api::founding::FoundingService;
 use crate::disk::NodeDisk;
-use crate::identity::{check_role, draw_uuid, establish};
+use crate::identity::{check_no_restore, check_role, draw_uuid, establish, establish_among_peers};
 use crate::join::{Joins, Whereabouts};
 use crate::relay::Relay;
 use crate::state_machine::{StateSnapshots, open_log};
 use crate::{
     Life, Node, NodeBuilder, Origin, Role, Serving, api, controllers, join, observe, space, wait_confirmed, worker_only,
 };
-use crate::{divergence, needed_blobs, salvage, scrub};
+use crate::{divergence, needed_blobs, peers, salvage, scrub};
 
 impl NodeBuilder {
     /// Starts the node. It is listening when this returns; [`Node::wait_ready`] waits until it can serve.
@@ -52,7 +53,13 @@ impl NodeBuilder {
 
     async fn boot(mut self) -> Result<Node, Fault> {
         let disk = NodeDisk::install(&mut self.io);
+        if !self.peers.is_empty() && self.origin != Origin::Existing {
+            return Err(Fault::new("a node has either a list of peers or an origin: leave out the origin"));
+        }
         if self.role == Role::Worker {
+            if !self.peers.is_empty() {
+                self.origin = Origin::Join(std::mem::take(&mut self.peers));
+            }
             for (name, address) in [("ingress", &self.ingress), ("admin port", &self.admin)] {
                 let Some(address) = address else { continue };
                 return Err(Fault::new(format!("the {name} {address} needs a member; this node's role is worker")));
@@ -62,7 +69,7 @@ impl NodeBuilder {
         self.check()?;
         crate::enrol::join_token(&self.io, self.role)?;
         let started = self.io.clock.now();
-        let (listener, address) = self.bind().await?;
+        let (mut listener, address) = self.bind().await?;
         let bound = listener.address();
         let io = self.io;
         let ingress = OptionFuture::from(self.ingress.as_ref().map(|address| io.network.bind(address))).await;
@@ -77,18 +84,27 @@ impl NodeBuilder {
         let found = log.joined()?;
         let was_member = found.is_some();
         let executors = self.executors.versions();
-        let identity = match found {
-            Some(joined) => check_role(&io, &joined, self.role).map(|()| Identity::of(&joined))?,
-            None => {
-                let joins = Joins::Server { standby: self.standby, format: self.newest_format };
-                establish(&io, &mut log, &self.origin, &uuid, (&address, joins), &executors).await?
+        let joins = Joins::Server { standby: self.standby, format: self.newest_format };
+        match found {
+            Some(joined) => check_role(&io, &joined, self.role)?,
+            None if self.peers.is_empty() => {
+                establish(&io, &mut log, &self.origin, &uuid, (&address, joins), &executors).await?;
             }
-        };
+            None => {
+                check_no_restore(&io)?;
+                let request = join::request(&uuid, &address, joins, &executors);
+                establish_among_peers(&mut log, &peers::find_cluster(&io, listener, &self.peers, request).await?)?;
+                listener = io.network.bind(&bound).await.context(|| "start the node".into())?;
+            }
+        }
+        let joined = log.joined()?.ok_or_else(|| Fault::new("the identity that was just written is gone"))?;
+        let identity = Identity::of(&joined);
         // Read the log before opening the state, so that a corrupt log leaves the state untouched.
         let changed = if was_member { log.changed_members()? } else { Vec::new() };
         let machine = State::open_or_heal(io.disk.clone(), log.installed()?, log.compacted()?, self.newest_format)?;
         let machine = machine.entry_reads(self.entry_reads).with_executors(self.executors)?;
-        let seeds = match self.origin {
+        let bootstraps = self.origin == Origin::Bootstrap;
+        let mut seeds = match self.origin {
             Origin::Join(seeds) => seeds,
             Origin::Existing | Origin::Bootstrap => Vec::new(),
         };
@@ -103,6 +119,16 @@ impl NodeBuilder {
             let seeds = seeds.iter().filter(|seed| **seed != address).cloned().collect();
             join::check_alone(&io, identity, Whereabouts { own: address.clone(), known, others, seeds }).await?;
         }
+        if !self.peers.is_empty()
+            && let Ok((_, rows)) = machine.reader().view()
+        {
+            peers::warn_of_omissions(&self.peers, &address, &member::servers(&rows).unwrap_or_default());
+        }
+        // A server that bootstraps asks no other, as if its list had only itself.
+        let list = if bootstraps { std::slice::from_ref(&address) } else { &self.peers };
+        let founding = FoundingService::new(joined, peers::sorted(list));
+        // A peer of another cluster is no reason to refuse a start, so the check above has not had the list.
+        seeds.extend(self.peers.into_iter().filter(|peer| *peer != address));
         let reader = machine.reader();
         let metrics = Metrics::new();
         let (tracer, sending) = observe::trace(&io, self.collector, self.sample_ratio, identity, &metrics).unzip();
@@ -154,7 +180,7 @@ impl NodeBuilder {
         }
         needed_blobs::protect(&server);
         let health = Health::default();
-        let handler = api::handler(&server, &health, self.events_max, self.program);
+        let handler = api::handler(&server, &health, self.events_max, self.program, founding);
         let (serving, listening) = Serving::start(&io, listener, handler.clone(), self.threads);
         let overload = controllers::Overload::default();
         let seen_overload = overload.clone();

@@ -63,6 +63,8 @@ pub struct Config {
     pub otlp_headers_file: Option<PathBuf>,
     /// Share of new traces to record.
     pub otlp_sample_ratio: Option<f64>,
+    /// All servers of the cluster.
+    pub peers: Option<Vec<String>>,
     /// Members of the cluster to join.
     pub join: Option<Vec<String>>,
     /// Found a new cluster if the data directory is empty.

@@ -33,6 +33,8 @@ use crate::{Failure, log};
 
 /// How long a graceful shutdown may take, beyond `--stop-grace`, before the process exits anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// By then, a server that waits for its peers has checked its settings and its port.
+const SETTINGS_CHECKED: Duration = Duration::from_secs(2);
 
 /// The resolved options of a node. Bug reports contain all of them, so secrets appear only as file paths.
 #[derive(Debug)]
@@ -45,6 +47,7 @@ pub struct Options {
     pub advertise: Option<Address>,
     pub threads: usize,
     pub origin: Origin,
+    pub peers: Vec<Address>,
     pub access: Access,
     pub server_tls: Option<ServerTls>,
     pub sealing: Sealing,
@@ -126,6 +129,9 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
         io.launcher = Some(launcher(data_dir, &options)?);
     }
     warn_of_tasks(&options, has_token);
+    // An empty server waits for its peers, whose machines a script may start only after this one.
+    let has_state = io.disk.list().is_ok_and(|names| names.iter().any(|name| name.starts_with("state-")));
+    let waits_for_peers = !options.peers.is_empty() && !has_state;
     let clock = io.clock.clone();
     let spawn = io.spawn.clone();
     let is_worker = options.role == Role::Worker;
@@ -141,6 +147,7 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
         .sealing_keys(sealing_keys)
         .issuer(std::sync::Arc::new(cairn_drivers::acme::Acme))
         .origin(options.origin)
+        .peers(options.peers)
         .election_timeout(options.election_timeout)
         .log_kept(options.retention)
         .free_space_floor(options.floor)
@@ -167,17 +174,22 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
         builder = builder.advertise(advertise);
     }
     let signal = || async { cairn_sys::stop_signal().await.context(|| "wait for signals".into()) };
+    let notify_early = async {
+        if waits_for_peers {
+            clock.sleep(SETTINGS_CHECKED).await;
+            notify_ready();
+        }
+        std::future::pending().await
+    };
     let node = tokio::select! {
         biased;
         result = signal() => return result.map_err(Failure::from),
         node = builder.start() => node?,
+        never = notify_early => never,
     };
     options.remembered.iter().try_for_each(|remembered| remembered.store(data_dir))?;
     // Notify before `wait_ready`: the first member to return from an outage may wait indefinitely for a quorum.
-    #[cfg(target_os = "linux")]
-    if let Err(error) = cairn_sys::process::notify::notify_ready() {
-        tracing::warn!(%error, "cannot notify the service manager");
-    }
+    notify_ready();
     let _checking = advertises.then(|| node.check_advertised());
     let backups = options.backups.and_then(|plan| plan.start(&node, &*spawn, (data_dir, options.floor)));
     let id = node.identity().id;
@@ -224,12 +236,19 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
         let what = if is_worker { "worker" } else { "member" };
         return Err(Fault::new(format!(
             "{what} {id} was removed from the cluster permanently; to rejoin, run `cairn reset` on its \
-             data directory, which keeps its volumes, and start it with --join"
+             data directory, which keeps its volumes, and start it with --join or --peers"
         ))
         .into());
     }
     tell!("stopped");
     Ok(())
+}
+
+fn notify_ready() {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = cairn_sys::process::notify::notify_ready() {
+        tracing::warn!(%error, "cannot notify the service manager");
+    }
 }
 
 fn launcher(data_dir: &Path, options: &Options) -> Result<Arc<dyn Launcher>, Failure> {

@@ -151,6 +151,12 @@ pub struct Start {
     otlp: Option<String>,
     #[command(flatten)]
     traces: Traces,
+    /// Addresses of all servers, the same on each node and at every start; replaces --bootstrap and --join
+    ///
+    /// Servers that are all empty found a cluster together. An empty server joins the cluster of its peers, and replaces the
+    /// member that had its address.
+    #[arg(long, value_delimiter = ',', value_name = "ADDRESSES", conflicts_with_all = ["bootstrap", "join", "standby"], help_heading = CLUSTER)]
+    peers: Vec<Address>,
     /// Found a new cluster if the data directory is empty
     #[arg(long, conflicts_with = "join", help_heading = CLUSTER)]
     bootstrap: bool,
@@ -326,6 +332,7 @@ impl Dev {
             reloads: false,
             ui: self.ui,
             origin: Origin::Bootstrap,
+            peers: Vec::new(),
             access: Access::default(),
             server_tls: None,
             sealing,
@@ -445,13 +452,20 @@ impl Start {
             Some(advertise) => Some(advertise),
             None => address(config.advertise, "advertise")?,
         };
-        let mut join = self.join;
-        if join.is_empty() && !self.bootstrap {
+        let (mut join, mut peers) = (self.join, self.peers);
+        let bootstraps = self.bootstrap || config.bootstrap == Some(true) && peers.is_empty();
+        if join.is_empty() && peers.is_empty() && !self.bootstrap {
             for text in config.join.unwrap_or_default() {
                 join.push(text.parse().context(|| "read join".into())?);
             }
+            for text in config.peers.unwrap_or_default() {
+                peers.push(text.parse().context(|| "read peers".into())?);
+            }
         }
-        let origin = match (self.bootstrap || config.bootstrap == Some(true), join.is_empty()) {
+        if !peers.is_empty() && (bootstraps || !join.is_empty()) {
+            return Err(Fault::new("peers replaces bootstrap and join: leave those out"));
+        }
+        let mut origin = match (bootstraps, join.is_empty()) {
             (true, true) => Origin::Bootstrap,
             (false, false) => Origin::Join(join),
             (false, true) => Origin::Existing,
@@ -543,6 +557,9 @@ impl Start {
             _ => Role::Both,
         };
         let role = self.role.or(config.role).unwrap_or(usual);
+        if role == Role::Worker && !peers.is_empty() {
+            origin = Origin::Join(std::mem::take(&mut peers));
+        }
         let capacity = [offered.cpu, offered.memory, offered.disk];
         let (features, offer) = (offered.announced()?, offered.offer()?);
         let log_entries = self.log_entries.or(config.log_entries);
@@ -664,6 +681,7 @@ impl Start {
                 .or(config.connection_threads)
                 .unwrap_or(cairn_sys::cores().min(CONNECTION_THREADS_MAX)),
             origin,
+            peers,
             insecure: self.insecure || config.insecure == Some(true),
             election_timeout: timeout.unwrap_or(ELECTION_TIMEOUT),
         };

@@ -135,7 +135,8 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
         if own.cluster_id != status.cluster_id {
             let text = format!(
                 "The node at the address of member {id} belongs to another cluster, {}: it may have lost its data, and founded that with \
-                 --bootstrap. Stop it, remove the member (cairn cluster remove {id}), run `cairn reset` on its data directory, and start it with --join.",
+                 --bootstrap, or as its only peer. Stop it, remove the member (cairn cluster remove {id}), run `cairn reset` on its data directory, and \
+                 start it with --join, or with all servers in --peers.",
                 ClusterId(own.cluster_id).hex()
             );
             problems.push(Problem::new(Kind::MemberUnreachable, Subject::Member, id, text));

@@ -121,7 +121,7 @@ fn need(path: &str) -> Need {
         ("cairn.v1.Tasks", "Type") | ("cairn.v1.Exec", "Run") => Need::Namespace(Permission::Exec),
         ("cairn.v1.Files", "Send") | ("cairn.v1.Volumes", "Describe" | "Read") => Need::Namespace(Permission::Deploy),
         ("cairn.v1.Operator", "Report") => Need::Member,
-        ("cairn.v1.Peer" | "cairn.v1.Work", _) | ("cairn.v1.Store", "PassOn") => Need::Member,
+        ("cairn.v1.Founding" | "cairn.v1.Peer" | "cairn.v1.Work", _) | ("cairn.v1.Store", "PassOn") => Need::Member,
         ("cairn.v1.Cluster", "Join" | "Heard" | "Time" | "Move") => Need::Member,
         _ => Need::Root,
     }

@@ -230,7 +230,7 @@ impl Watching {
         if asked.cluster_id != cluster.0 {
             return Err(Status::failed_precondition(format!(
                 "this member belongs to cluster {}, not {}; to join it, stop the worker, run `cairn reset`, which keeps \
-                 its volumes, and start it with --join",
+                 its volumes, and start it with --join or --peers",
                 cluster.hex(),
                 ClusterId(asked.cluster_id).hex()
             )));

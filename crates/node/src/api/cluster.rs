@@ -26,6 +26,8 @@ use futures_util::future::join_all;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
+use super::founding::inquire;
+
 /// How long a removal waits until the remaining voters have what was committed.
 const CATCH_UP_PATIENCE: Duration = Duration::from_secs(1);
 
@@ -158,7 +160,7 @@ impl ClusterService {
         }
         let taken_in = |member: &Member, servers: Vec<Member>| {
             let credential = credential::of_worker(&head, member).filter(|_| token > 0);
-            JoinReply { cluster_id, id: member.id, members: servers, role: role.into(), credential }
+            JoinReply { cluster_id, id: member.id, members: servers, role: role.into(), credential, is_founding: false }
         };
         if let Some(known) = servers.iter().chain(&others).find(|member| member.uuid == request.uuid) {
             let id = known.id;
@@ -195,10 +197,13 @@ impl ClusterService {
         }
         let is_here = |member: &&Member| member.address == request.address;
         let awaited = others.iter().filter(is_expected).find(is_here).filter(|_| !is_worker);
-        if let Some(same) = live(&servers, &others).find(is_here).filter(|_| awaited.is_none()) {
+        let former = if awaited.is_some() { None } else { live(&servers, &others).find(is_here) };
+        if let Some(same) = former
+            && (is_worker || !request.replaces || !member::is_server(same))
+        {
             return Err(taken(same));
         }
-        if !is_worker && awaited.is_none() {
+        if !is_worker && awaited.is_none() && former.is_none() {
             check_room(&servers, &others)?;
         }
         let newest = request.format.max(format::FIRST);
@@ -218,6 +223,13 @@ impl ClusterService {
                 ));
             }
         }
+        if let Some(former) = former {
+            self.remove_former(former, request, asker).await?;
+            return Err(Status::unavailable(format!(
+                "member {} had this address, and is removed; ask again",
+                former.id
+            )));
+        }
         sometimes!(awaited.is_some(), "a node joined that was expected");
         let id = awaited.map_or(head.members_added + 1, |member| member.id);
         let role = if is_worker { MemberRole::Worker } else { MemberRole::Learner };
@@ -229,6 +241,27 @@ impl ClusterService {
         // original.
         servers.extend(Some(member.clone()).filter(member::is_server));
         Ok(taken_in(&member, servers))
+    }
+
+    /// Removes the member whose address an empty server has. The server asks again after any error.
+    async fn remove_former(&self, former: &Member, request: &JoinRequest, asker: &Asker) -> Result<(), Status> {
+        let id = NodeId(former.id);
+        let wait =
+            |why: &str| Status::unavailable(format!("member {id} has the address {}, and {why}", former.address));
+        // The member may have moved, and the request may be a late one of a server that is gone.
+        if id == self.0.identity.id || self.0.raft.status().active.contains(&id) {
+            return Err(wait("still answers the leader"));
+        }
+        let address = former.address.parse().map_err(|_| wait("that is invalid"))?;
+        if !inquire(&self.0.io, &address, false).await.is_ok_and(|reply| reply.uuid == request.uuid) {
+            return Err(wait("the leader does not reach this server there"));
+        }
+        self.remove_here(id, asker)
+            .await
+            .map_err(|status| wait(&format!("cannot be removed yet: {}", status.message())))?;
+        sometimes!("a member without its data was replaced");
+        tracing::warn!(member = %id, %address, "removed a member, because an empty server has its address");
+        Ok(())
     }
 
     /// Reserves an id for a node that will join, or returns the existing reservation.

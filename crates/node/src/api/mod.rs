@@ -9,6 +9,7 @@
 //! | `origin` | which web pages may call |
 //! | `store` | commands and queries of our own clients, and those that followers forward |
 //! | `cluster` | status, and changes of members |
+//! | `founding` | the question of a peer whether this server has a cluster |
 //! | `assignments` | the stream that tells a worker-only node what it is to run |
 //! | `output` | task output, from the worker that stores it |
 //! | `meters` | the CPU time and memory of workers and attempts |
@@ -41,6 +42,7 @@ mod enrolment;
 pub mod etcd;
 mod exec;
 mod expansion;
+pub(crate) mod founding;
 mod health;
 pub(crate) mod ingress;
 mod meters;
@@ -75,6 +77,7 @@ use cairn_model::proto::etcdserverpb::cluster_server::ClusterServer as MembersSe
 use cairn_model::proto::etcdserverpb::lease_server::LeaseServer;
 use cairn_model::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use cairn_model::proto::health::health_server::HealthServer;
+use cairn_model::proto::v1::JoinReply;
 use cairn_model::proto::v1::actors_server::ActorsServer;
 use cairn_model::proto::v1::applications_server::ApplicationsServer;
 use cairn_model::proto::v1::cluster_server::ClusterServer;
@@ -82,6 +85,7 @@ use cairn_model::proto::v1::deployments_server::DeploymentsServer;
 use cairn_model::proto::v1::enrolment_server::EnrolmentServer;
 use cairn_model::proto::v1::exec_server::ExecServer;
 use cairn_model::proto::v1::files_server::FilesServer;
+use cairn_model::proto::v1::founding_server::FoundingServer;
 use cairn_model::proto::v1::meters_server::MetersServer;
 use cairn_model::proto::v1::operator_server::OperatorServer;
 use cairn_model::proto::v1::peer_server::PeerServer;
@@ -102,6 +106,7 @@ pub use self::cluster::ClusterService;
 pub(crate) use self::cluster::round_trip;
 #[doc(hidden)]
 pub use self::etcd::gateway;
+use self::founding::FoundingService;
 pub use self::health::{Health, HealthService};
 pub use self::worker_only::WorkerService;
 
@@ -133,11 +138,18 @@ pub struct Program {
 
 /// Builds all services of a member. Watches read up to `events_max` changes per batch.
 pub fn routes(node: &Arc<Server>, health: &Health, events_max: usize) -> Routes {
-    routes_of(handler(node, health, events_max, Program::default()))
+    let joined = JoinReply { cluster_id: node.identity.cluster.0, ..JoinReply::default() };
+    routes_of(handler(node, health, events_max, Program::default(), FoundingService::new(joined, Vec::new())))
 }
 
 /// Like `routes`, but returns a handler.
-pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, program: Program) -> Handler {
+pub(crate) fn handler(
+    node: &Arc<Server>,
+    health: &Health,
+    events_max: usize,
+    program: Program,
+    founding: FoundingService,
+) -> Handler {
     let peer =
         PeerServer::new(peer::PeerService(node.clone(), Repeats::new())).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let actors = actors::ActorsService::new(node.clone());
@@ -160,6 +172,7 @@ pub(crate) fn handler(node: &Arc<Server>, health: &Health, events_max: usize, pr
         .add_service(AuthServer::new(etcd::AuthService(node.clone())))
         .add_service(MaintenanceServer::new(etcd::MaintenanceService::new(node.clone())))
         .add_service(ClusterServer::new(ClusterService(node.clone())).max_decoding_message_size(LIST_REQUEST_BYTES_MAX))
+        .add_service(FoundingServer::new(founding))
         .add_service(TasksServer::new(output::TasksService(node.clone())))
         .add_service(FilesServer::new(blobs::FilesService(node.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX))
         .add_service(VolumesServer::new(volumes::VolumesService {

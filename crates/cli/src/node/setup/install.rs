@@ -78,7 +78,9 @@ impl<'a> Target<'a> {
         }
         let Some(text) = self.found.files.get(CONFIGURATION) else { return Ok(()) };
         let config = Config::parse(&format!("{CONFIG_DIR}/{CONFIGURATION} on {host}"), &String::from_utf8_lossy(text))?;
-        if config.role != Some(Role::Worker) || !config.join.iter().flatten().any(|it| endpoints.contains(it)) {
+        if config.role != Some(Role::Worker)
+            || !config.join.iter().chain(&config.peers).flatten().any(|it| endpoints.contains(it))
+        {
             return Err(Fault::new(format!(
                 "{host} has a node that is not a worker of {}, so nothing is changed. To reuse the machine, remove its \
                  data with `cairn reset`, and its files in {CONFIG_DIR}",
