@@ -1,9 +1,10 @@
 //! A replicated bank. Each process is a member, and takes commands from standard input.
 //!
 //! ```text
-//! cargo run --example bank n1 127.0.0.1:7401
-//! cargo run --example bank n2 127.0.0.1:7402 127.0.0.1:7401     # in other terminals
-//! cargo run --example bank n3 127.0.0.1:7403 127.0.0.1:7401
+//! peers=127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403
+//! cargo run --example bank n1 127.0.0.1:7401 $peers
+//! cargo run --example bank n2 127.0.0.1:7402 $peers     # in other terminals
+//! cargo run --example bank n3 127.0.0.1:7403 $peers
 //! deposit savings 100
 //! transfer savings rent 30
 //! balances
@@ -14,7 +15,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use cairn::executor::{Abort, CommandExecutor, ExecutorClient, Rows};
-use cairn::node::{NodeBuilder, Origin};
+use cairn::node::EmbeddedNode;
 use serde::{Deserialize, Serialize};
 
 struct Bank;
@@ -83,20 +84,18 @@ async fn answer(bank: &ExecutorClient<Bank>, line: &str) -> Result<String, Box<d
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let (dir, listen, origin) = match &arguments[..] {
-        [dir, listen] => (dir, listen, Origin::Bootstrap),
-        [dir, listen, member] => (dir, listen, Origin::Join(vec![member.parse()?])),
-        _ => return Err("usage: bank DIRECTORY ADDRESS [ADDRESS-OF-A-MEMBER]".into()),
+    let (dir, listen, peers) = match &arguments[..] {
+        [dir, listen] => (dir, listen, Vec::new()),
+        [dir, listen, peers] => (dir, listen, peers.split(',').map(str::parse).collect::<Result<_, _>>()?),
+        _ => return Err("usage: bank DIRECTORY ADDRESS [ALL,THE,ADDRESSES]".into()),
     };
     cairn::os::start_logging();
-    let io = cairn::os::io(dir.as_ref(), None)?;
-    let node = NodeBuilder::new(io, listen.parse()?).origin(origin).executor(Bank).start().await?;
+    let node = EmbeddedNode::builder(dir, listen.parse()?).peers(peers).executor(Bank).start().await?;
     println!("listening on {}", node.address());
     let bank = node.client(Duration::from_secs(10)).executor::<Bank>();
-    // This blocks the main thread only; the node runs on the runtime's other threads.
+    // This blocks the main thread only; the client runs on the runtime's other threads.
     for line in std::io::stdin().lines() {
         println!("{}", answer(&bank, &line?).await.unwrap_or_else(|error| format!("error: {error}")));
     }
-    node.stop().await;
-    Ok(())
+    Ok(node.stop().await?)
 }

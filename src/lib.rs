@@ -9,27 +9,27 @@
 //! | write, serve and test durable workflows and objects | [`workflow`] |
 //! | run actors, supervision trees and applications | [`actor`], and [`release`] to configure them from a file |
 //!
-//! The other modules have the types that these take and return. A program that embeds no node builds faster on
-//! `cairn-sdk`, which has the same client, workflows and actors. `ARCHITECTURE.md` maps the internal crates.
+//! The other modules have the types that these take and return. Two smaller crates build faster: `cairn-sdk` has the
+//! same client, workflows and actors, and `cairn-embed` adds the embedded node. `ARCHITECTURE.md` maps the internal crates.
 //!
 //! # Embedding a node
 //!
-//! [`node::NodeBuilder`] starts a node on the I/O from [`os::io`], and [`node::Node::client`] calls it without a socket.
-//! It needs a tokio runtime; a single-threaded one is enough.
+//! [`node::EmbeddedNode`] runs a node on threads of its own, and its client calls it without a socket. The guide
+//! `docs/guides/embedding.md` leads from an empty crate to three web servers with a state machine.
 //!
 //! ```
 //! use std::time::Duration;
 //!
-//! use cairn::node::{NodeBuilder, Origin};
+//! use cairn::node::EmbeddedNode;
 //! use futures_util::StreamExt;
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
 //! # let dir = dir.path();
-//! let io = cairn::os::io(dir, None)?;
-//! let node = NodeBuilder::new(io, "127.0.0.1:0".parse()?).origin(Origin::Bootstrap).start().await?;
-//! node.wait_ready().await;
+//! // For a cluster, give each node the addresses of all: `.peers(all_three)`.
+//! let node = EmbeddedNode::builder(dir, "127.0.0.1:0".parse()?).start().await?;
+//! node.wait_ready().await?;
 //!
 //! let client = node.client(Duration::from_secs(5));
 //! let revision = client.put(b"greeting", b"hello", None).await?;
@@ -41,13 +41,14 @@
 //! let mut members = node.membership_changes();
 //! assert_eq!(members.next().await.expect("it runs").voters, [node.identity().id]);
 //!
-//! node.stop().await;
+//! node.stop().await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
 //! A single node can grow into a cluster while it serves. Other nodes join it from this process, from another, or with
-//! `cairn start --join`. They catch up as learners, and then become voters. This example also uses a watch and a lock:
+//! `cairn start --join`. They catch up as learners, and then become voters. This example runs its nodes on the caller's
+//! runtime, with [`node::NodeBuilder`]. It also uses a watch and a lock:
 //!
 //! ```
 //! # use std::time::Duration;
@@ -89,9 +90,8 @@
 //! # }
 //! ```
 //!
-//! A node runs tasks only on the I/O from [`os::io_with_tasks`], whatever its role. A node's client keeps the data
-//! directory locked until it is dropped, even after the node has stopped. A node that cannot continue safely exits the
-//! process: see [`NodeBuilder::start`](node::NodeBuilder::start).
+//! A node runs tasks only on the I/O from [`os::io_with_tasks`], whatever its role. If a node of a `NodeBuilder` cannot
+//! continue safely, it exits the process: see [`NodeBuilder::start`](node::NodeBuilder::start).
 
 pub mod actor;
 pub mod cli;

@@ -1,5 +1,8 @@
 //! A node in your process.
 //!
+//! Most programs want an [`EmbeddedNode`], which has threads of its own and reports its failure. A [`NodeBuilder`] runs a node
+//! on the caller's runtime and on any [`Io`](crate::io::Io), and exits the process if the node fails.
+//!
 //! [`NodeBuilder::start`] returns once the node listens. [`Node::wait_ready`] waits until a quorum has confirmed a read.
 //!
 //! ```
@@ -24,6 +27,8 @@
 //! # }
 //! ```
 
+#[doc(inline)]
+pub use cairn_embed::node::{EmbeddedBuilder, EmbeddedNode};
 #[doc(inline)]
 pub use cairn_node::{
     Flow, History, Identity, Leadership, Membership, Node, NodeBuilder, Offer, Origin, Retention, Role, SharedNode,

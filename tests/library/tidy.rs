@@ -16,6 +16,7 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ("compose", &["cairn-state", "cairn-sys", "cairn-sdk", "clap"]),
     ("operate", &["cairn-state", "cairn-raft", "cairn-drivers", "clap"]),
     ("node", &["cairn-drivers"]),
+    ("embed", &["cairn-drivers", "cairn-cli", "clap", "mimalloc"]),
 ];
 /// The lower layers of modules within a crate, lowest first. The crate's other modules are above them.
 const LAYERS: &[(&str, &[&[&str]])] = &[

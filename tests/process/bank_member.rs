@@ -13,8 +13,9 @@ pub struct Bank {
 }
 
 impl Bank {
-    pub fn start(mut command: Command, dir: &Path, listen: &str, member: Option<&Self>) -> Self {
-        command.arg(dir).arg(listen).args(member.map(|it| &it.address));
+    /// `others` is the list of peers, or for a released bank the member that it joins.
+    pub fn start(mut command: Command, dir: &Path, listen: &str, others: Option<&str>) -> Self {
+        command.arg(dir).arg(listen).args(others);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut bank = Self { output: BufReader::new(child.stdout.take().unwrap()), child, address: String::new() };
         bank.address = bank.line().strip_prefix("listening on ").unwrap().into();

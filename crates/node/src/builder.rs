@@ -408,6 +408,13 @@ impl NodeBuilder {
         self
     }
 
+    /// An address of the node that other machines can reach, if it has one.
+    #[doc(hidden)]
+    pub fn exposed_address(&self) -> Option<&Address> {
+        let all = [Some(&self.listen), self.advertise.as_ref(), self.ingress.as_ref(), self.admin.as_ref()];
+        all.into_iter().flatten().find(|address| !address.is_loopback())
+    }
+
     /// Checks every setting against its bounds.
     pub(crate) fn check(&self) -> Result<(), Fault> {
         fn within<T: PartialOrd + std::fmt::Debug>(

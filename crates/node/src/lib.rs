@@ -230,10 +230,7 @@ impl Node {
     /// # Errors
     /// See [`SystemBuilder::start`].
     pub async fn actors_with(&self, mut settings: SystemBuilder) -> Result<System, actor::Error> {
-        let listen = settings.listen.get_or_insert_with(|| self.address.with_port(0));
-        if listen.host() == self.address.host() {
-            settings.advertise.get_or_insert_with(|| self.advertised.with_port(0));
-        }
+        self.shared().place_beside(&mut settings);
         let system = settings.start(self.io.clone(), self.client(limits::REQUEST_TIMEOUT)).await?;
         let mut systems = self.systems.lock().expect("no code panics while it holds the actor nodes");
         systems.retain(|owner| !owner.is_halted());

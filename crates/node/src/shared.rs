@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cairn_model::ids::{Address, NodeId, Term};
 use cairn_model::io::{Channel, Io, NoDisk, Shown};
+use cairn_sdk::actor::SystemBuilder;
 use cairn_sdk::client::Client;
 use cairn_server::Server;
 use cairn_server::forward::not_done;
@@ -71,6 +72,21 @@ impl Node {
 }
 
 impl SharedNode {
+    /// A handle whose clients run on `io`, and call the node through `channel`.
+    #[doc(hidden)]
+    pub fn through(self, io: Io, channel: Channel) -> Self {
+        Self { io, channel, ..self }
+    }
+
+    /// Lets an actor node listen on a free port beside this node, unless it has an address.
+    #[doc(hidden)]
+    pub fn place_beside(&self, settings: &mut SystemBuilder) {
+        let listen = settings.listen.get_or_insert_with(|| self.address.with_port(0));
+        if listen.host() == self.address.host() {
+            settings.advertise.get_or_insert_with(|| self.advertised.with_port(0));
+        }
+    }
+
     /// See [`Node::identity`].
     pub fn identity(&self) -> Identity {
         self.identity

@@ -7,8 +7,8 @@
 //! | run actors, supervision trees and applications | [`actor`] |
 //! | call a state machine that the members embed | [`executor`] |
 //!
-//! The other modules have the types that these take and return. This crate contains no node. The crate `cairn` exports
-//! the same types under the same paths, and adds embedded nodes and the test kits.
+//! The other modules have the types that these take and return. This crate contains no node. The crates `cairn-embed` and
+//! `cairn` export the same types under the same paths. The first adds an embedded node, and the second also the test kits.
 
 #[macro_use(limit, sometimes)]
 extern crate cairn_model;

@@ -121,7 +121,7 @@ fn each_kind_of_job_and_client_lives_through_a_rolling_upgrade() {
 fn an_executor_applies_commands_through_a_rolling_upgrade() {
     let dir = tempfile::tempdir().unwrap();
     let start = |program: &Path, node: usize, listen: &str, member: Option<&Bank>| {
-        Bank::start(Command::new(program), &dir.path().join(node.to_string()), listen, member)
+        Bank::start(Command::new(program), &dir.path().join(node.to_string()), listen, member.map(|it| &*it.address))
     };
     let mut banks = Vec::new();
     for node in 0..3 {
