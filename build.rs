@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use heck::{ToSnakeCase as _, ToUpperCamelCase as _};
 use protox::prost_reflect::MessageDescriptor;
 
-/// Relative to `crates/model`, where Cargo runs this script.
-const PROTO: &str = "../../proto";
+/// Cargo runs this script in `crates/model`. That has links to it and to `proto/`, because a package holds only its own folder.
+const PROTO: &str = "proto";
 
 /// Messages that a data directory or an exported VM holds as JSON. Their field names are stored formats.
 const STORED_AS_JSON: [&str; 24] = [

@@ -4,7 +4,8 @@
 
 use std::path::PathBuf;
 
-const UI: &str = "../../ui";
+/// A link to the folder, because a package holds only its own files.
+const UI: &str = "ui";
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(std::fs::write(PathBuf::from(std::env::var("OUT_DIR")?).join("ui.rs"), dashboard()?)?)

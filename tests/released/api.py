@@ -169,7 +169,8 @@ def manifest(package: str) -> str:
     lines = ["[workspace]", "[package]", f'name = "{package}"', 'edition = "2024"', "[dependencies]"]
     lines.append(f'cairn = {{ path = {json.dumps(str(ROOT))}, features = ["sim"] }}')
     for name, entry in tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["dependencies"].items():
-        if version := entry if isinstance(entry, str) else entry.get("version"):
+        version = entry if isinstance(entry, str) else entry.get("version")
+        if version and not name.startswith("cairn-"):
             lines.append(f'{name} = {{ version = "{version}", default-features = false }}')
     for name in ("dev", "sdk"):
         lines.append(f'cairn-{name} = {{ path = {json.dumps(str(ROOT / "crates" / name))} }}')

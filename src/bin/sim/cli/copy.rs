@@ -8,10 +8,12 @@ use std::process::Command;
 use cairn_sim::bugs::mutant;
 
 /// What Cargo needs to load the workspace and build the simulator.
-const PARTS: [&str; 8] = ["Cargo.toml", "Cargo.lock", "build.rs", "crates", "proto", "src", "sim", "ui"];
+const PARTS: [&str; 6] = ["Cargo.toml", "Cargo.lock", "crates", "proto", "src", "sim"];
 
 /// The workspace's version, as manifest and lock file write it.
 const OWN_VERSION: &str = concat!("\nversion = \"", env!("CARGO_PKG_VERSION"), "\"\n");
+/// How the manifest requires it of the crates that can be published.
+const REQUIRED_VERSION: &str = concat!(", version = \"=", env!("CARGO_PKG_VERSION"), "\" }");
 
 /// One kind of copy.
 pub struct Variant<'a> {
@@ -111,11 +113,10 @@ fn copy_part(source: &Path, copy: &Path, part: &Path, variant: &Variant<'_>) -> 
     let version = format!("\nversion = \"{}\"\n", variant.version);
     let planted = match &*name {
         "sim/bugs/mutant.rs" => text.replacen("PLANTED: bool = false", "PLANTED: bool = true", 1),
-        "Cargo.toml" => text.replacen("name = \"sim\"", &format!("name = \"sim-{}\"", variant.name), 1).replacen(
-            OWN_VERSION,
-            &version,
-            1,
-        ),
+        "Cargo.toml" => text
+            .replacen("name = \"sim\"", &format!("name = \"sim-{}\"", variant.name), 1)
+            .replacen(OWN_VERSION, &version, 1)
+            .replace(REQUIRED_VERSION, " }"),
         // Packages from a registry have a `source` after their version.
         "Cargo.lock" => text.replace(&format!("{OWN_VERSION}dependencies"), &format!("{version}dependencies")),
         _ => (variant.edit)(&name, &text)?,
