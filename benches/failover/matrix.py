@@ -9,7 +9,6 @@ import contextlib
 import itertools
 import json
 import os
-import random
 import statistics
 import subprocess
 import sys
@@ -127,7 +126,7 @@ def background(work: Callable[..., None], *arguments: object) -> None:
     threading.Thread(target=work, args=arguments, daemon=True).start()
 
 
-def measure(options: argparse.Namespace, system: str, case: Case, logs: Path) -> dict[str, float]:
+def measure(options: argparse.Namespace, system: str, case: Case, logs: Path, phase: float) -> dict[str, float]:
     logs.mkdir(parents=True, exist_ok=True)
     with contextlib.ExitStack() as stack:
         machines = []
@@ -150,8 +149,7 @@ def measure(options: argparse.Namespace, system: str, case: Case, logs: Path) ->
             background(callers.read, program.stdout)
         callers.start(ROWS[system])
         until("an answer in each row", lambda: {row for row, _ in list(callers.ended)} >= set(ROWS[system]))
-        # The fault must not always have the same phase of the systems' timers.
-        time.sleep(2 + random.random())
+        time.sleep(2 + phase)
         case.fault(machines)
         return callers.longest_waits()
 
@@ -172,7 +170,9 @@ def main() -> None:
         measured: dict[str, list[dict[str, float]]] = {}
         chosen = [system for system in ["cairn", *CASES[name].peers] if getattr(options, system)]
         for turn, system in itertools.product(range(options.rounds), chosen):
-            waits = measure(options, system, CASES[name], options.logs / f"{name}-{system}-{turn}")
+            # A wait depends on the fault's phase in the systems' timers, so the rounds cover a second evenly.
+            phase = turn / options.rounds
+            waits = measure(options, system, CASES[name], options.logs / f"{name}-{system}-{turn}", phase)
             print(name, system, {row: round(wait, 1) for row, wait in sorted(waits.items())}, file=sys.stderr)
             measured.setdefault(system, []).append(waits)
         for system, rounds in measured.items():
