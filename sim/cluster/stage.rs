@@ -208,12 +208,16 @@ impl Cluster {
                 .spawn(put_one_by_one(Protocol::Cairn(of_others), "meanwhile".into(), MEANWHILE, |done| done.is_ok()));
         sleep(Duration::from_millis(MEANWHILE * 40)).await;
         let last = || self.watch.state().statuses.get(&id).map_or(Index(0), |status| status.last);
+        let commit = || self.watch.state().statuses.get(&id).map_or(Index(0), |status| status.commit);
         let before = last();
+        let committed = commit();
         self.set_between(|place| place == old, rest, false);
-        let is_replaced = || last() < before && self.leader().is_some_and(|leader| leader != old);
+        // Pacing keeps the old leader's end short, so the successor's is often the longer one.
+        let is_overwritten = || last() < before || committed < before && commit() > committed;
+        let is_replaced = || is_overwritten() && self.leader().is_some_and(|leader| leader != old);
         wait_closely(PATIENCE / 4, CLOSELY, is_replaced).await;
         if is_replaced() {
-            sometimes!("a longer end of a log was replaced by a shorter one");
+            sometimes!(last() < before, "a longer end of a log was replaced by a shorter one");
             // Gives the node time to sync the new entries and send its reply.
             sleep(Duration::from_millis(6)).await;
             member.host.down(Down::Power(cut));
