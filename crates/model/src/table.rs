@@ -95,6 +95,7 @@ tables! {
     AuditIndexes = "audit indexes",
     Repositories = "repositories",
     Catalogs = "catalogs",
+    ExecutorEvents = "executor events",
 }
 
 impl Table {

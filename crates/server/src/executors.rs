@@ -1,4 +1,4 @@
-//! Queries of executors, and the leader's wait until every member has registered a version.
+//! Queries of executors and of their events, and the leader's wait until every member has registered a version.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -9,7 +9,8 @@ use cairn_model::limits::REQUEST_TIMEOUT;
 use cairn_model::proto::v1::cluster_client::ClusterClient;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{
-    EnableExecutor, ExecutorReply, ExecutorRequest, ExecutorVersion, Head, HeardRequest, Member,
+    EnableExecutor, ExecutorReply, ExecutorRequest, ExecutorVersion, Head, HeardRequest, Member, ReadExecutorEvents,
+    ReadExecutorEventsReply,
 };
 use cairn_model::rules::auth::{ROOT, Rights};
 use cairn_model::rules::kv::NoAnswer;
@@ -106,6 +107,32 @@ impl Server {
             request,
         };
         self.read(options, caller, ask).await
+    }
+
+    /// Reads events, and waits up to `wait_ms` if the reader has had them all.
+    pub(crate) async fn read_executor_events(
+        &self,
+        options: ReadOptions,
+        caller: &Caller,
+        request: ReadExecutorEvents,
+    ) -> Result<Answered<ReadExecutorEventsReply>, Status> {
+        let ReadExecutorEvents { from, wait_ms, .. } = request;
+        let read = EventsRead { executors: self.reader.executors().clone(), request };
+        self.read_while(options, caller, (wait_ms, read), |reply| reply.last + 1 == from).await
+    }
+}
+
+#[derive(Clone)]
+struct EventsRead {
+    executors: Arc<Registry>,
+    request: ReadExecutorEvents,
+}
+
+impl Query for EventsRead {
+    type Answer = ReadExecutorEventsReply;
+
+    fn answer(&self, head: &Head, rows: &View, rights: Rights<'_>) -> Result<Self::Answer, NoAnswer> {
+        self.executors.read_events(head, rows, &self.request, rights)
     }
 }
 

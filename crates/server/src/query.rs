@@ -166,6 +166,9 @@ impl Server {
                 Kind::AskExecutor(request) => {
                     told(Box::pin(self.ask_executor(options, caller, request)).await?, Answer::AskExecutor)
                 }
+                Kind::ReadExecutorEvents(read) => {
+                    told(Box::pin(self.read_executor_events(options, caller, read)).await?, Answer::ReadExecutorEvents)
+                }
                 Kind::Browse(browse) => told(self.read(options, caller, browse).await?, Answer::Browse),
                 Kind::WhoAmI(_) => told(self.read(options, caller, Identify(caller.label())).await?, Answer::WhoAmI),
             })

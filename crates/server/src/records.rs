@@ -1,5 +1,5 @@
 //! The checks of a client's write that apply cannot make, for the writes within the records of workflow hosts: the
-//! leader's free space, its limit on transactions, and the format.
+//! leader's free space, its limit on transactions, the members' agreement, and the format.
 
 use bytes::Bytes;
 use cairn_model::proto::etcdserverpb::TxnRequest;
@@ -74,6 +74,8 @@ impl Server {
                 marks.push((at, String::new(), reject.to_string()));
             } else if grows && is_short {
                 marks.push((at, "the disk of the leader or of a majority is short of space".into(), String::new()));
+            } else if kind.is_some_and(|kind| self.check_agreement(&kind).is_err()) {
+                marks.push((at, "the members' states differ, and no majority agrees on one".into(), String::new()));
             }
         }
         if !marks.is_empty() && self.reader.shared_view().map_err(internal)?.0.format < format::DURABLE_RUNS {

@@ -33,7 +33,7 @@ pub trait CommandExecutor: Send + Sync + 'static {
     /// Applies a command as one transaction.
     ///
     /// # Errors
-    /// An error or a panic discards the command's writes.
+    /// An error or a panic discards the command's writes, its events and the runs that it starts.
     fn apply(&self, rows: &mut Rows<'_>, command: Self::Command) -> Result<Self::Reply, Abort<Self::Error>>;
 
     /// Answers a query from one consistent view. It runs on one member, beside `apply`.

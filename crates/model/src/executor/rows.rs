@@ -1,23 +1,21 @@
-//! The rows of one executor during one request. Writes wait in memory, above the stored rows, until the command succeeds.
+//! The rows of one executor during one request. Writes, events and new runs wait in memory until the command succeeds.
 
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
+use std::fmt::Arguments;
 use std::ops::{Bound, ControlFlow};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
-use super::refusal;
+use super::{Causes, is_finite, refusal, to_json};
 use crate::error::Fault;
-use crate::limits::{EXECUTOR_ACCESS_BYTES, EXECUTOR_KEY_BYTES_MAX, EXECUTOR_VALUE_BYTES_MAX};
+use crate::limits::{EXECUTOR_ACCESS_BYTES, EXECUTOR_KEY_BYTES_MAX, EXECUTOR_START_BYTES, EXECUTOR_VALUE_BYTES_MAX};
 use crate::proto::v1::ExecutorRow;
 use crate::rules::kv::NoAnswer;
+use crate::rules::{format, workflow};
 use crate::table::{Read, Table, prefix_range};
 use crate::time::WallTime;
-
-/// The nesting of arrays and objects that serde_json reads back.
-const DEPTH_MAX: usize = 127;
 
 /// An executor's rows: an ordered map from strings to values. A command reads its own writes.
 pub struct Rows<'a> {
@@ -38,16 +36,39 @@ pub struct Context<'a> {
     /// The bytes that the request may read and write.
     #[doc(hidden)]
     pub work_max: u64,
+    /// The format of the state.
+    #[doc(hidden)]
+    pub format: u32,
+    #[doc(hidden)]
+    pub causes: Causes,
 }
 
 /// The buffered writes of a command, and the executor's totals after them.
+#[derive(PartialEq)]
 pub struct Changes {
     /// By the key in the table; `None` deletes.
     #[doc(hidden)]
     pub writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// With those writes.
+    /// As JSON. The last one has the number `totals.events`.
+    #[doc(hidden)]
+    pub events: Vec<Vec<u8>>,
+    /// No two have the same workflow and id.
+    #[doc(hidden)]
+    pub starts: Vec<Start>,
+    /// With those writes, and with the number of those events.
     #[doc(hidden)]
     pub totals: ExecutorRow,
+}
+
+/// A run that a command starts.
+#[derive(Clone, PartialEq)]
+pub struct Start {
+    /// The workflow's name.
+    pub workflow: String,
+    /// The run's id.
+    pub id: String,
+    /// The input, as JSON.
+    pub input: Vec<u8>,
 }
 
 /// A failed access: a limit is exceeded, a value has another type, or the member's database has failed. The request
@@ -56,28 +77,10 @@ pub struct Changes {
 #[error("{0}")]
 pub struct RowError(String);
 
-/// Encodes a value with the keys of its maps in order, so that a `HashMap` has the same bytes on every member.
-pub fn to_json(value: &(impl Serialize + ?Sized)) -> serde_json::Result<Vec<u8>> {
-    let mut value = serde_json::to_value(value)?;
-    if is_deeper(&value, DEPTH_MAX) {
-        return Err(serde::ser::Error::custom(format!("it is nested more than {DEPTH_MAX} deep")));
-    }
-    value.sort_all_objects();
-    serde_json::to_vec(&value)
-}
-
-fn is_deeper(value: &Value, depth: usize) -> bool {
-    match value {
-        Value::Array(items) => depth == 0 || items.iter().any(|item| is_deeper(item, depth - 1)),
-        Value::Object(fields) => depth == 0 || fields.values().any(|field| is_deeper(field, depth - 1)),
-        _ => false,
-    }
-}
-
 impl<'a> Rows<'a> {
     #[doc(hidden)]
     pub fn new(stored: &'a dyn Read, totals: ExecutorRow, context: Context<'a>) -> Self {
-        let changes = Changes { writes: BTreeMap::new(), totals };
+        let changes = Changes { writes: BTreeMap::new(), events: Vec::new(), starts: Vec::new(), totals };
         Self { stored, changes, context, work: Cell::new(0), failure: OnceCell::new() }
     }
 
@@ -150,10 +153,10 @@ impl<'a> Rows<'a> {
     /// Sets a row to a value as JSON.
     ///
     /// # Errors
-    /// See [`RowError`].
+    /// See [`RowError`]. JSON has no NaN and no infinity, so a value with one is refused.
     pub fn put(&mut self, key: &str, value: &(impl Serialize + ?Sized)) -> Result<(), RowError> {
         self.stored_key(key)?;
-        let value = to_json(value).map_err(|error| self.fail_in_json(key, "cannot be encoded as JSON", &error))?;
+        let value = self.encode(format_args!("the row `{key}`"), value)?;
         self.put_bytes(key, value)
     }
 
@@ -171,6 +174,55 @@ impl<'a> Rows<'a> {
     /// See [`RowError`].
     pub fn delete(&mut self, key: &str) -> Result<bool, RowError> {
         self.write(key, None)
+    }
+
+    /// Appends an event to the executor's stream, in the same transaction as the rows. Returns its number, which
+    /// counts from 1. Clients follow the stream with `ExecutorClient::events`.
+    ///
+    /// # Errors
+    /// See [`RowError`].
+    pub fn emit(&mut self, event: &(impl Serialize + ?Sized)) -> Result<u64, RowError> {
+        let event = self.encode_effect(format_args!("an event"), event)?;
+        self.changes.events.push(event);
+        self.changes.totals.events += 1;
+        Ok(self.last_event())
+    }
+
+    /// The number of the newest event; 0 before the first. A query can return it beside the rows, so that its caller
+    /// follows exactly the events that come after them.
+    pub fn last_event(&self) -> u64 {
+        self.changes.totals.events
+    }
+
+    /// Starts a run of a workflow, in the same transaction as the rows. If a run with this id and input exists,
+    /// nothing more is started.
+    ///
+    /// The caller of the command needs the permission to start the run. If the cluster refuses a run, it refuses the
+    /// whole command, after `apply` has returned.
+    ///
+    /// # Errors
+    /// See [`RowError`].
+    pub fn start_workflow(
+        &mut self,
+        workflow: &str,
+        id: &str,
+        input: &(impl Serialize + ?Sized),
+    ) -> Result<(), RowError> {
+        if let Err(reject) = workflow::check_name(workflow, id) {
+            return Err(self.fail(format!("a run cannot be started: {reject}")));
+        }
+        let input = self.encode_effect(format_args!("the input of the run {workflow}/{id}"), input)?;
+        self.charge(EXECUTOR_START_BYTES)?;
+        match self.changes.starts.iter().find(|earlier| earlier.id == id && earlier.workflow == workflow) {
+            None => self.changes.starts.push(Start { workflow: workflow.into(), id: id.into(), input }),
+            Some(earlier) if earlier.input == input => {}
+            Some(_) => return Err(self.fail(format!("the command starts the run {workflow}/{id} with two inputs"))),
+        }
+        Ok(())
+    }
+
+    pub(super) fn causes(&self) -> Causes {
+        self.context.causes
     }
 
     #[doc(hidden)]
@@ -248,14 +300,38 @@ impl<'a> Rows<'a> {
         }
     }
 
-    fn decode<T: DeserializeOwned>(&self, key: &str, value: &[u8]) -> Result<T, RowError> {
-        serde_json::from_slice(value)
-            .map_err(|error| self.fail_in_json(key, "does not have the requested type", &error))
+    fn encode(&self, what: Arguments<'_>, value: &(impl Serialize + ?Sized)) -> Result<Vec<u8>, RowError> {
+        let json =
+            to_json(value).map_err(|error| self.fail_in_json(&format!("{what} cannot be encoded as JSON"), &error))?;
+        if self.context.format >= format::FINITE_ROWS && !is_finite(value) {
+            return Err(self.fail(format!("{what} has a NaN or an infinity, which JSON cannot store")));
+        }
+        Ok(json)
     }
 
-    fn fail_in_json(&self, key: &str, what: &str, error: &serde_json::Error) -> RowError {
-        tracing::warn!(executor = self.changes.totals.name, key, %error, "a row {what}");
-        self.fail(format!("the row `{key}` {what}; the members log the cause"))
+    /// Encodes an event or the input of a run, and charges for it.
+    fn encode_effect(&self, what: Arguments<'_>, value: &(impl Serialize + ?Sized)) -> Result<Vec<u8>, RowError> {
+        let (found, needed) = (self.context.format, format::EXECUTOR_EFFECTS);
+        if found < needed {
+            let why = format!("{what} needs format {needed}, and the cluster is in {found}: upgrade all members");
+            return Err(self.fail(why));
+        }
+        let json = self.encode(what, value)?;
+        let bytes = json.len();
+        if bytes > EXECUTOR_VALUE_BYTES_MAX {
+            return Err(self.fail(format!("{what} has {bytes} bytes as JSON; at most {EXECUTOR_VALUE_BYTES_MAX}")));
+        }
+        self.charge(bytes)?;
+        Ok(json)
+    }
+
+    fn decode<T: DeserializeOwned>(&self, key: &str, value: &[u8]) -> Result<T, RowError> {
+        serde_json::from_slice(value)
+            .map_err(|error| self.fail_in_json(&format!("the row `{key}` does not have the requested type"), &error))
+    }
+
+    fn fail_in_json(&self, what: &str, error: &serde_json::Error) -> RowError {
+        self.fail(self.causes().explain(&self.changes.totals.name, what, error))
     }
 
     fn fail(&self, why: String) -> RowError {
@@ -267,17 +343,5 @@ impl<'a> Rows<'a> {
         let error = RowError(fault.to_string());
         let _ = self.failure.set(fault.into());
         error
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_encoded_can_be_decoded() {
-        let nested = |depth| (0..depth).fold(Value::Null, |inner, _| Value::Array(vec![inner]));
-        assert!(serde_json::from_slice::<Value>(&to_json(&nested(DEPTH_MAX)).unwrap()).is_ok());
-        assert!(to_json(&nested(DEPTH_MAX + 1)).is_err());
     }
 }

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Abort, CommandExecutor, Rows, refusal, to_json};
+use super::{Abort, Causes, CommandExecutor, Rows, refusal, to_json};
 use crate::error::Reject;
 use crate::limits::{EXECUTOR_ANSWER_BYTES_MAX, EXECUTOR_REPLY_BYTES_MAX};
 use crate::proto::v1::ExecutorReply;
@@ -20,39 +20,52 @@ pub trait Untyped: Send + Sync {
 
 impl<E: CommandExecutor> Untyped for E {
     fn apply(&self, rows: &mut Rows<'_>, command: &[u8]) -> Result<ExecutorReply, Reject> {
-        call::<E, _, _>(command, EXECUTOR_REPLY_BYTES_MAX, |command| CommandExecutor::apply(self, rows, command))
+        catch_panic(E::NAME, || apply(self, rows, command))
     }
 
-    fn query(&self, rows: &Rows<'_>, query: &[u8]) -> Result<ExecutorReply, Reject> {
-        call::<E, _, _>(query, EXECUTOR_ANSWER_BYTES_MAX, |query| CommandExecutor::query(self, rows, query))
+    fn query(&self, rows: &Rows<'_>, request: &[u8]) -> Result<ExecutorReply, Reject> {
+        catch_panic(E::NAME, || query(self, rows, request))
     }
 }
 
-/// Runs the program's code, which includes its serde implementations. A panic is a reject: as a fault it would stop
-/// every member at the same entry, again at each start.
+/// Like [`Untyped::apply`], but passes a panic on.
+pub fn apply<E: CommandExecutor>(executor: &E, rows: &mut Rows<'_>, command: &[u8]) -> Result<ExecutorReply, Reject> {
+    call::<E, _, _>(command, EXECUTOR_REPLY_BYTES_MAX, rows.causes(), |command| {
+        CommandExecutor::apply(executor, rows, command)
+    })
+}
+
+/// Like [`Untyped::query`], but passes a panic on.
+pub fn query<E: CommandExecutor>(executor: &E, rows: &Rows<'_>, query: &[u8]) -> Result<ExecutorReply, Reject> {
+    call::<E, _, _>(query, EXECUTOR_ANSWER_BYTES_MAX, rows.causes(), |query| {
+        CommandExecutor::query(executor, rows, query)
+    })
+}
+
+/// A panic is a reject: as a fault it would stop every member at the same entry, again at each start.
+fn catch_panic(name: &str, run: impl FnOnce() -> Result<ExecutorReply, Reject>) -> Result<ExecutorReply, Reject> {
+    let panicked = |_| Err(refusal(name, "it panicked, and nothing has changed; the members print the message"));
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(panicked)
+}
+
+/// Runs the program's code, which includes its serde implementations.
 fn call<E: CommandExecutor, Request: DeserializeOwned, Response: Serialize>(
     request: &[u8],
     bytes_max: usize,
+    causes: Causes,
     handle: impl FnOnce(Request) -> Result<Response, Abort<E::Error>>,
 ) -> Result<ExecutorReply, Reject> {
-    let logged = |what: &str, error: serde_json::Error| {
-        tracing::warn!(executor = E::NAME, %error, "{what}");
-        format!("{what}; the members log the cause")
+    let explain = |what: &str, error| refusal(E::NAME, causes.explain(E::NAME, what, &error));
+    let request = serde_json::from_slice(request)
+        .map_err(|error| explain(&format!("version {} cannot decode the request", E::VERSION), error))?;
+    let (body, is_error) = match handle(request) {
+        Ok(response) => (to_json(&response), false),
+        Err(Abort::Reject(error)) => (to_json(&error), true),
+        Err(Abort::Rows(error)) => return Err(refusal(E::NAME, error)),
     };
-    let run = || {
-        let request = serde_json::from_slice(request);
-        let request =
-            request.map_err(|error| logged(&format!("version {} cannot decode the request", E::VERSION), error))?;
-        let (body, is_error) = match handle(request) {
-            Ok(response) => (to_json(&response), false),
-            Err(Abort::Reject(error)) => (to_json(&error), true),
-            Err(Abort::Rows(error)) => return Err(error.to_string()),
-        };
-        match body.map_err(|error| logged("the result cannot be encoded as JSON", error))? {
-            body if body.len() <= bytes_max => Ok(ExecutorReply { body: body.into(), is_error }),
-            body => Err(format!("the result has {} bytes as JSON; at most {bytes_max}", body.len())),
-        }
-    };
-    let panicked = |_| Err("it panicked, and nothing has changed; the members print the message".into());
-    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(panicked).map_err(|why| refusal(E::NAME, why))
+    let body = body.map_err(|error| explain("the result cannot be encoded as JSON", error))?;
+    if body.len() > bytes_max {
+        return Err(refusal(E::NAME, format!("the result has {} bytes as JSON; at most {bytes_max}", body.len())));
+    }
+    Ok(ExecutorReply { body: body.into(), is_error })
 }

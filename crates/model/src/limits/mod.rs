@@ -758,7 +758,7 @@ pub const EXECUTORS_MAX: usize = 16;
 pub const EXECUTOR_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 /// Bytes of the key of an executor's row.
 pub const EXECUTOR_KEY_BYTES_MAX: usize = 1024;
-/// Bytes of the value of an executor's row, and of a command or query as JSON.
+/// Bytes of the value of an executor's row, and of a command, a query, an event or a run's input as JSON.
 pub const EXECUTOR_VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// Bytes of an executor's reply to a command, as JSON. Replies share calls, and sessions cache them.
 pub const EXECUTOR_REPLY_BYTES_MAX: usize = 64 * 1024;
@@ -768,6 +768,12 @@ pub const EXECUTOR_ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub const EXECUTOR_WORK_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// What each access to an executor's row counts towards those bounds, beside its key and value.
 pub const EXECUTOR_ACCESS_BYTES: u64 = 64;
+/// What each run that a command starts counts towards [`EXECUTOR_WORK_BYTES_MAX`], beside its input.
+pub const EXECUTOR_START_BYTES: usize = 16 * 1024;
+/// Bytes of the newest events that are kept for each executor, with [`EXECUTOR_ACCESS_BYTES`] for each.
+pub const EXECUTOR_EVENTS_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// A page of an executor's events ends with the event that reaches this many bytes, counted in the same way.
+pub const EXECUTOR_PAGE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Subjects that are marked as damaged at one time. Further ones are only logged.
 pub const DAMAGED_MAX: u64 = 1_000;

@@ -117,6 +117,10 @@ pub const LOG_RECOVERY: u32 = 10;
 pub const PLANNED_DEPLOYS: u32 = 10;
 /// The first format in which one task backs up a group of volumes.
 pub const BACKUP_GROUPS: u32 = 10;
+/// The first format in which executors emit events, start runs, and take commands from runs.
+pub const EXECUTOR_EFFECTS: u32 = 10;
+/// The first format in which an executor's row is refused if it has a NaN or an infinity.
+pub const FINITE_ROWS: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -10,18 +10,20 @@
 //! Sessions cache replies, which thereby become rows. A reject of a command therefore contains no text from a library or
 //! a panic, which may differ between builds. That text goes to the member's log.
 
-use cairn_model::error::{Fault, KvReject, Reject};
-use cairn_model::executor::rows::{Context, Rows};
-use cairn_model::executor::{check, refusal};
-use cairn_model::limits::{EXECUTOR_BYTES_MAX, EXECUTOR_WORK_BYTES_MAX, EXECUTORS_MAX};
-use cairn_model::proto::v1::{EnableExecutor, ExecutorReply, ExecutorRequest, ExecutorRow, Head};
+use cairn_model::error::{AuthReject, Fault, KvReject, Reject};
+use cairn_model::executor::rows::{Changes, Context, Rows, Start};
+use cairn_model::executor::{Causes, check, refusal, start_denied};
+use cairn_model::limits::{EXECUTOR_BYTES_MAX, EXECUTOR_EVENTS_BYTES_MAX, EXECUTOR_WORK_BYTES_MAX, EXECUTORS_MAX};
+use cairn_model::proto::v1::change_run::Change;
+use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::{ChangeRun, EnableExecutor, ExecutorReply, ExecutorRequest, ExecutorRow, Head, StartRun};
 use cairn_model::rules::format;
 use cairn_model::rules::kv::NoAnswer;
 
-use crate::apply::Apply;
-use crate::rows::executor::{enabled_version, find, path};
+use crate::apply::{Apply, access, damage, workflow};
+use crate::rows::executor::{enabled_version, event_bytes, find, path};
 use crate::rows::{calendar, member};
-use crate::schema::EXECUTOR_ROWS;
+use crate::schema::{EXECUTOR_EVENTS, EXECUTOR_ROWS, ExecutorEventKey};
 use crate::wording::frozen;
 
 pub(crate) fn enable(apply: &mut Apply<'_>, enable: &EnableExecutor) -> Result<Result<ExecutorRow, Reject>, Fault> {
@@ -47,7 +49,7 @@ fn store(head: &mut Head, row: ExecutorRow) {
     }
 }
 
-/// Applies a command. Its writes reach the state only if it succeeds.
+/// Applies a command. Its writes, events and runs reach the state together, and only if it succeeds.
 pub(crate) fn run(apply: &mut Apply<'_>, request: &ExecutorRequest, user: &str) -> Result<ExecutorReply, NoAnswer> {
     check(request)?;
     apply.auth.rights(user)?.write(&path(&request.name), b"")?;
@@ -55,7 +57,8 @@ pub(crate) fn run(apply: &mut Apply<'_>, request: &ExecutorRequest, user: &str) 
     let bytes_before = row.bytes;
     let work_max = apply.budget.left()?.min(EXECUTOR_WORK_BYTES_MAX);
     let now = calendar::now(&apply.head).unwrap_or_default();
-    let mut rows = Rows::new(&apply.rows, row, Context { now, user, work_max });
+    let context = Context { now, user, work_max, format: apply.head.format, causes: Causes::Logged };
+    let mut rows = Rows::new(&apply.rows, row, context);
     let reply = executor.apply(&mut rows, &request.body);
     let work = rows.work();
     // A fault comes first: the work of a member whose disk has failed differs from that of the others.
@@ -71,12 +74,55 @@ pub(crate) fn run(apply: &mut Apply<'_>, request: &ExecutorRequest, user: &str) 
         return Err(refusal(&request.name, why).into());
     }
     // No session caches this reply, so the caller's retry succeeds once there is space.
-    if request.must_not_grow && apply.has(format::SHRINKING_EXECUTORS) && changes.totals.bytes > bytes_before {
+    if request.must_not_grow && apply.has(format::SHRINKING_EXECUTORS) && adds_bytes(&changes, bytes_before) {
         return Err(KvReject::EntryFull.into());
     }
-    for (key, value) in &changes.writes {
+    // The runs come first, because nothing after them can be refused.
+    start_runs(apply, &request.name, &changes.starts, user)?;
+    let Changes { writes, events, mut totals, .. } = changes;
+    for (key, value) in &writes {
         EXECUTOR_ROWS.at(EXECUTOR_ROWS.decode_key(key)?).set(&mut apply.rows, value.as_deref())?;
     }
-    store(&mut apply.head, changes.totals);
+    append_events(apply, &mut totals, &events)?;
+    store(&mut apply.head, totals);
     Ok(reply)
+}
+
+fn adds_bytes(changes: &Changes, rows_before: u64) -> bool {
+    let events: u64 = changes.events.iter().map(|event| event.len() as u64).sum();
+    !changes.starts.is_empty() || changes.totals.bytes + events > rows_before
+}
+
+/// Starts all runs of a command, or none. Each passes the checks of a start by the command's caller.
+fn start_runs(apply: &mut Apply<'_>, executor: &str, starts: &[Start], user: &str) -> Result<(), NoAnswer> {
+    for Start { workflow, id, .. } in starts {
+        let change = Some(Change::Start(StartRun::default()));
+        let start = ChangeRun { workflow: workflow.clone(), id: id.clone(), change, ..ChangeRun::default() };
+        let start = Kind::ChangeRun(start);
+        match access::admit(apply, user, &start)? {
+            Ok(()) => {}
+            Err(Reject::Auth(AuthReject::Denied)) => return Err(start_denied(executor, workflow, id).into()),
+            Err(reject) => return Err(reject.into()),
+        }
+        if let Some(reject) = damage::refusal(apply, &start)? {
+            return Err(reject.into());
+        }
+    }
+    Ok(workflow::start_all(apply, starts)??)
+}
+
+/// Stores a command's events, and drops the oldest events beyond the bound. `totals` has their number already.
+fn append_events(apply: &mut Apply<'_>, totals: &mut ExecutorRow, events: &[Vec<u8>]) -> Result<(), Fault> {
+    let slot = |number| EXECUTOR_EVENTS.at(ExecutorEventKey { executor: &totals.name, number });
+    let first = totals.events + 1 - events.len() as u64;
+    for (number, event) in (first..).zip(events) {
+        slot(number).put(&mut apply.rows, event)?;
+        totals.events_bytes += event_bytes(event.len());
+    }
+    while totals.events_bytes > limit!(EXECUTOR_EVENTS_BYTES_MAX) && totals.events_dropped < totals.events {
+        totals.events_dropped += 1;
+        let dropped = slot(totals.events_dropped).take(&mut apply.rows)?;
+        totals.events_bytes = totals.events_bytes.saturating_sub(dropped.map_or(0, event_bytes));
+    }
+    Ok(())
 }

@@ -9,10 +9,12 @@ use cairn_model::proto::v1;
 use cairn_model::rules::format;
 
 use super::Check;
+use crate::rows::executor::event_bytes;
 use crate::rows::view::View;
 use crate::schema::{
-    ALARMS, AUDIT, EVENTS, EXECUTOR_ROWS, ExecutorKey, JOB_EVENTS, JobKey, LEASE_ENDS, LEASES, LeaseEndKey, MEMBERS,
-    NETWORKS, REPLIES, SESSIONS, TOKENS, USERS, VERSIONS, VOLUME_ROWS, VOLUME_WORK, WORKERS,
+    ALARMS, AUDIT, EVENTS, EXECUTOR_EVENTS, EXECUTOR_ROWS, ExecutorEventKey, ExecutorKey, JOB_EVENTS, JobKey,
+    LEASE_ENDS, LEASES, LeaseEndKey, MEMBERS, NETWORKS, REPLIES, SESSIONS, TOKENS, USERS, VERSIONS, VOLUME_ROWS,
+    VOLUME_WORK, WORKERS,
 };
 use crate::storage::{Codec, Key, TableOf};
 
@@ -21,7 +23,8 @@ pub(crate) fn check(check: &mut Check<'_>, view: &View) -> Result<(), Fault> {
     sessions(check)?;
     ids(check)?;
     references(check)?;
-    executors(check)
+    executors(check)?;
+    executor_events(check)
 }
 
 fn keys(check: &mut Check<'_>, view: &View) -> Result<(), Fault> {
@@ -138,4 +141,22 @@ fn executors(check: &mut Check<'_>) -> Result<(), Fault> {
         check.equal(&format!("bytes of executor {name}"), bytes, totals[&name].1);
     }
     Ok(())
+}
+
+fn executor_events(check: &mut Check<'_>) -> Result<(), Fault> {
+    for row in check.head.executors.clone() {
+        let key = |number| ExecutorEventKey { executor: &row.name, number };
+        let (mut count, mut bytes) = (0, 0);
+        check.scan(EXECUTOR_EVENTS.under(&row.name).after(key(row.events_dropped)), |check, event| {
+            if event.key()?.number <= row.events {
+                check.allow(&event.slot());
+                count += 1;
+                bytes += event_bytes(event.value_bytes().len());
+            }
+            Ok(())
+        })?;
+        check.equal(&format!("events of executor {}", row.name), row.events - row.events_dropped, count);
+        check.equal(&format!("bytes of the events of executor {}", row.name), row.events_bytes, bytes);
+    }
+    check.no_others(EXECUTOR_EVENTS.all())
 }

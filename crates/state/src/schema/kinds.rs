@@ -92,6 +92,7 @@ pub fn decodes(table: Table, key: &[u8], value: &[u8]) -> bool {
         Table::Packaged => any_of!(PACKAGED),
         Table::Networks => any_of!(NETWORKS),
         Table::ExecutorRows => any_of!(EXECUTOR_ROWS),
+        Table::ExecutorEvents => any_of!(EXECUTOR_EVENTS),
         Table::Damage => any_of!(DAMAGE),
         Table::Accounts => any_of!(NAMESPACE_ACCOUNTS, WORKFLOW_ACCOUNTS),
         Table::BlobReservations => any_of!(BLOB_RESERVATIONS),

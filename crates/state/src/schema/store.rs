@@ -25,6 +25,8 @@ pub(crate) const SESSIONS: TableOf<SessionId, Proto<SessionRow>> = TableOf::new(
 pub(crate) const REPLIES: TableOf<ReplyKey, Vec<u8>> = TableOf::new(Table::Replies);
 /// What executors have stored. `cairn_model::executor::rows` reads these rows for them.
 pub(crate) const EXECUTOR_ROWS: TableOf<ExecutorKey, Vec<u8>> = TableOf::new(Table::ExecutorRows);
+/// The newest events of executors, as JSON.
+pub(crate) const EXECUTOR_EVENTS: TableOf<ExecutorEventKey, Vec<u8>> = TableOf::new(Table::ExecutorEvents);
 /// All nodes that have ever joined.
 pub(crate) const MEMBERS: TableOf<NodeId, Proto<Member>> = TableOf::new(Table::Members);
 /// The alarms that are raised.
@@ -45,6 +47,11 @@ key! {
 key! {
     /// A key that an executor has chosen.
     struct ExecutorKey<'a> { executor: &'a str, key: &'a [u8] }
+}
+
+key! {
+    /// An event of an executor.
+    struct ExecutorEventKey<'a> { executor: &'a str, number: u64 }
 }
 
 key! {

@@ -1,7 +1,10 @@
 //! Dispatches user commands on runs, and starts and retries runs.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use cairn_model::error::{AuthReject, Fault, Reject};
+use cairn_model::executor::rows::Start;
 use cairn_model::limits::RUNS_LIVE_MAX;
 use cairn_model::proto::v1::change_run::Change;
 use cairn_model::proto::v1::{
@@ -58,21 +61,8 @@ fn may_deploy(apply: &Apply<'_>, user: &str, service: &str) -> Result<bool, Faul
 /// Starts a run, or returns the existing one if this is a retry of its start. `new` has what the starter knows: name,
 /// key, and who waits for it.
 pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Answer {
-    let workflow = &new.workflow;
-    let id = &new.id;
-    if let Some(run) = find(&apply.rows, workflow, id)? {
-        let first = RUN_ENTRIES.get(&apply.rows, EntryKey { run: run.number, position: 0 })?;
-        let is_awaited = new.parent.is_some() || new.job.is_some();
-        let is_same = if is_awaited {
-            new.parent.is_some() && run.parent == new.parent
-        } else {
-            run.generation > 0 || first.is_some_and(|first| first.value == input)
-        };
-        if is_same {
-            return Ok(Ok(ChangeRunReply { number: run.number, ..ChangeRunReply::default() }));
-        }
-        let what = if is_awaited { frozen::run::EXISTS } else { frozen::run::EXISTS_WITH_OTHER_INPUT };
-        return Ok(Err(Reject::Conflict(frozen::run::conflict(workflow, id, what))));
+    if let Some(answer) = answer_if_taken(apply, &new, input)? {
+        return Ok(answer);
     }
     if retention::checks_first(apply)
         && let Err(reject) = check_live(apply).and(handler_of(apply, &new)?)
@@ -80,7 +70,7 @@ pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Answer {
         return Ok(Err(reject));
     }
     if let Err(reject) =
-        retention::make_room(apply, workflow, Growth::Run(input.len() as u64))?.and_then(|()| check_live(apply))
+        retention::make_room(apply, &new.workflow, Growth::Run(input.len() as u64))?.and_then(|()| check_live(apply))
     {
         return Ok(Err(reject));
     }
@@ -88,14 +78,86 @@ pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Answer {
         Ok(handler) => handler,
         Err(reject) => return Ok(Err(reject)),
     };
+    let number = begin(apply, Run { version, invocation, ..new }, input)?;
+    Ok(Ok(ChangeRunReply { number, started: true, is_repeat: false }))
+}
+
+/// Starts the runs of an executor's command, or none of them. A run that exists with the same input stays as it is.
+pub(crate) fn start_all(apply: &mut Apply<'_>, starts: &[Start]) -> Result<Result<(), Reject>, Fault> {
+    let mut accepted = Vec::new();
+    for Start { workflow, id, input } in starts {
+        // The count tells a run from a deleted one of the same name that this entry has started.
+        let key = new_key(apply, workflow, &format!("{id} {}", apply.head.runs_started));
+        let new = Run { workflow: workflow.clone(), id: id.clone(), key, ..Run::default() };
+        match answer_if_taken(apply, &new, input)? {
+            Some(Ok(_)) => continue,
+            Some(Err(reject)) => return Ok(Err(reject)),
+            None => {}
+        }
+        match check_live_with(apply, accepted.len() as u64).and(handler_of(apply, &new)?) {
+            Ok((version, invocation)) => accepted.push((Run { version, invocation, ..new }, input)),
+            Err(reject) => return Ok(Err(reject)),
+        }
+    }
+    // Each run must fit into its namespace beside the earlier ones, which are not counted there yet.
+    let mut earlier = BTreeMap::<String, Delta>::new();
+    for (run, input) in &accepted {
+        let earlier = earlier.entry(rows::namespace::account::namespace_of(&apply.rows, &run.workflow)?).or_default();
+        let bytes = input.len() as u64;
+        if let Err(reject) = retention::make_room_beside(apply, &run.workflow, Growth::Run(bytes), *earlier)? {
+            return Ok(Err(reject));
+        }
+        earlier.add_run(bytes);
+    }
+    for (run, input) in accepted {
+        begin(apply, run, input)?;
+    }
+    Ok(Ok(()))
+}
+
+/// The answer to a start, if a run has its name already.
+fn answer_if_taken(
+    apply: &Apply<'_>,
+    new: &Run,
+    input: &[u8],
+) -> Result<Option<Result<ChangeRunReply, Reject>>, Fault> {
+    let Some(run) = find(&apply.rows, &new.workflow, &new.id)? else { return Ok(None) };
+    let first = RUN_ENTRIES.get(&apply.rows, EntryKey { run: run.number, position: 0 })?;
+    let is_awaited = new.parent.is_some() || new.job.is_some();
+    let is_same = if is_awaited {
+        new.parent.is_some() && run.parent == new.parent
+    } else {
+        run.generation > 0 || first.is_some_and(|first| is_same_input(apply, &first.value, input))
+    };
+    if is_same {
+        return Ok(Some(Ok(ChangeRunReply { number: run.number, ..ChangeRunReply::default() })));
+    }
+    let what = if is_awaited { frozen::run::EXISTS } else { frozen::run::EXISTS_WITH_OTHER_INPUT };
+    Ok(Some(Err(Reject::Conflict(frozen::run::conflict(&new.workflow, &new.id, what)))))
+}
+
+/// Executors and typed clients sort the keys of an input, and other starters do not.
+fn is_same_input(apply: &Apply<'_>, stored: &[u8], input: &[u8]) -> bool {
+    if stored == input {
+        return true;
+    }
+    if !apply.has(format::EXECUTOR_EFFECTS) || stored.len() != input.len() {
+        return false;
+    }
+    let [one, other] = [stored, input].map(serde_json::from_slice::<serde_json::Value>);
+    matches!((one, other), (Ok(one), Ok(other)) if one == other)
+}
+
+/// Stores and admits a run that has passed all checks. Returns its number.
+fn begin(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Result<u64, Fault> {
     let input = RunEntry { value: Bytes::copy_from_slice(input), ..RunEntry::default() };
-    let mut run = create(apply, Run { version, invocation, ..new }, input)?;
+    let mut run = create(apply, new, input)?;
     match run.invocation {
         Some(_) => object::started(apply, &mut run, 0)?,
         None => settings::admit(apply, &mut run)?,
     }
     put(apply, &mut run)?;
-    Ok(Ok(ChangeRunReply { number: run.number, started: true, is_repeat: false }))
+    Ok(run.number)
 }
 
 /// What would handle a new run: a version of a Rust host's workflow, or else the main handler of a deployment.
@@ -121,7 +183,12 @@ pub(super) fn create(apply: &mut Apply<'_>, new: Run, input: RunEntry) -> Result
 }
 
 pub(super) fn check_live(apply: &Apply<'_>) -> Result<(), Reject> {
-    if apply.head.runs_live >= RUNS_LIVE_MAX {
+    check_live_with(apply, 0)
+}
+
+/// Checks that one more run may start, after `earlier` ones that are not counted yet.
+fn check_live_with(apply: &Apply<'_>, earlier: u64) -> Result<(), Reject> {
+    if apply.head.runs_live + earlier >= RUNS_LIVE_MAX {
         return Err(Reject::LimitReached { what: frozen::limit::UNENDED_RUNS.into(), limit: RUNS_LIVE_MAX });
     }
     Ok(())
@@ -134,12 +201,17 @@ pub(crate) fn start_for_job(
     id: &str,
     job: RunJob,
 ) -> Result<Result<(), Reject>, Fault> {
-    // Apply draws no random numbers. The time makes the key unique, also after a restore.
+    let key = new_key(apply, &step.name, id);
+    let new = Run { workflow: step.name.clone(), id: id.into(), key, job: Some(job), ..Run::default() };
+    Ok(start(apply, new, step.input.as_bytes())?.map(drop))
+}
+
+/// The key of a run that apply starts by itself. Apply draws no random numbers, so the time makes the key unique, also
+/// after a restore.
+fn new_key(apply: &Apply<'_>, workflow: &str, id: &str) -> Bytes {
     let now = calendar::now(&apply.head).unwrap_or_default().0;
     // Earlier formats take the digest in the middle of the entry, where it depends on the order of all writes.
     let digest = if apply.has(format::STABLE_RUN_KEYS) { apply.head.rows_digest } else { apply.rows.digest() };
-    let seed = format!("{}/{id} {now} {digest}", step.name);
-    let key = xxhash_rust::xxh3::xxh3_128(seed.as_bytes()).to_be_bytes().to_vec().into();
-    let new = Run { workflow: step.name.clone(), id: id.into(), key, job: Some(job), ..Run::default() };
-    Ok(start(apply, new, step.input.as_bytes())?.map(drop))
+    let seed = format!("{workflow}/{id} {now} {digest}");
+    xxhash_rust::xxh3::xxh3_128(seed.as_bytes()).to_be_bytes().to_vec().into()
 }

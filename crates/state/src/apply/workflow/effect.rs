@@ -1,4 +1,4 @@
-//! The records that change more than their run: keys, tasks and other runs. Each effect passes the checks of a client's,
+//! The records that change more than their run: keys, tasks, executors' rows and other runs. Each effect passes the checks of a client's,
 //! and is applied in the same log entry as its record.
 //!
 //! An effect that is refused for a reason that can pass, such as a quota, a limit or a permission, gets no entry. The
@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use cairn_model::error::{AuthReject, Fault, KvReject, Reject};
 use cairn_model::error_text::Cause;
+use cairn_model::executor::{calls_executor, proposal_denied};
 use cairn_model::ids::TaskId;
 use cairn_model::limits::RUN_CHILDREN_MAX;
 use cairn_model::proto::etcdserverpb::request_op::Request;
@@ -95,6 +96,8 @@ pub(super) fn perform(apply: &mut Apply<'_>, run: &Run, record: &RunRecord, host
             match rejection(&reply) {
                 _ if is_put_off(&reply) => Ok(Outcome::EntryFull),
                 Some(reject) if is_new && is_temporary(apply, &reject) => Err(reject),
+                // An executor's own error is a reply. All else is repaired by an operator or a deploy, so it ends no run.
+                Some(reject) if is_new && is_proposal(apply, command) => Ok(Outcome::Deferred(reject.to_string())),
                 _ => Ok(Outcome::Answer(entry(record, kind, &reply.encode_to_vec(), ""))),
             }
         }
@@ -121,6 +124,10 @@ pub(super) fn perform(apply: &mut Apply<'_>, run: &Run, record: &RunRecord, host
     }))
 }
 
+fn is_proposal(apply: &Apply<'_>, command: &Bytes) -> bool {
+    apply.has(format::EXECUTOR_EFFECTS) && calls_executor(command)
+}
+
 /// The permission that a record's effect needs, in words.
 fn permission_for(apply: &Apply<'_>, record: &RunRecord) -> Result<String, Fault> {
     let command = match &record.kind {
@@ -134,6 +141,7 @@ fn permission_for(apply: &Apply<'_>, record: &RunRecord) -> Result<String, Fault
         Some(Command::SubmitTask(v1::SubmitTask { spec, .. }) | Command::SubmitWith(v1::SubmitWith { spec, .. })) => {
             frozen::object::deploy_permission(namespace::of(&spec.unwrap_or_default().name))
         }
+        Some(Command::RunExecutor(request)) => proposal_denied(&request.name),
         Some(Command::ChangeRun(_)) | None => frozen::object::RUN_PERMISSION.into(),
         Some(_) => frozen::object::KEY_PERMISSION.into(),
     })
@@ -268,6 +276,7 @@ pub(super) fn change(
             | Command::SubmitTask(_)
             | Command::SubmitWith(_)),
         ) if traits(&kind).has_short_reply => kind,
+        Some(kind @ Command::RunExecutor(_)) if apply.has(format::EXECUTOR_EFFECTS) => kind,
         // A deployment has no client of its own to read a key with.
         Some(Command::Txn(txn)) if rows::workflow::object::is_deployed(run) && reads_one_key(&txn) => Command::Txn(txn),
         _ => {

@@ -48,7 +48,7 @@ mod space;
 mod turn;
 
 pub(crate) use self::cancel::cancel_for_job;
-pub(crate) use self::change::{change, start_for_job};
+pub(crate) use self::change::{change, start_all, start_for_job};
 pub(crate) use self::effect::on_task_ended;
 pub(crate) use self::host::{keep_host, reassign_unseen, suspect_host};
 pub(crate) use self::record::record;

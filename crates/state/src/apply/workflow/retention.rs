@@ -64,6 +64,16 @@ pub(super) fn checks_first(apply: &Apply<'_>) -> bool {
 
 /// Refuses new runs and signals while the journals of live runs take `RUNS_BYTES_MAX`, or the namespace is full.
 pub(super) fn make_room(apply: &mut Apply<'_>, workflow: &str, growth: Growth) -> Result<Result<(), Reject>, Fault> {
+    make_room_beside(apply, workflow, growth, Delta::default())
+}
+
+/// Like [`make_room`], with runs that the namespace's account does not have yet.
+pub(super) fn make_room_beside(
+    apply: &mut Apply<'_>,
+    workflow: &str,
+    growth: Growth,
+    uncounted: Delta,
+) -> Result<Result<(), Reject>, Fault> {
     if is_durable(apply) && apply.head.runs_bytes >= RUNS_BYTES_MAX {
         forget(apply, limit!(TURN_RUNS_MAX))?;
     }
@@ -72,7 +82,7 @@ pub(super) fn make_room(apply: &mut Apply<'_>, workflow: &str, growth: Growth) -
         return Ok(Err(full()));
     }
     let namespace = rows::namespace::account::namespace_of(&apply.rows, workflow)?;
-    Ok(evict(apply, &namespace)?.and(rows::namespace::account::check(&apply.rows, workflow, growth)?))
+    Ok(evict(apply, &namespace)?.and(rows::namespace::account::check_beside(&apply.rows, workflow, growth, uncounted)?))
 }
 
 /// Deletes a namespace's ended runs while it stores too much: calls before workflows, and the oldest first. Callers get

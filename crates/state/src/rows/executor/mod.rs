@@ -1,14 +1,19 @@
-//! Finds the enabled version of an executor, and answers its queries.
+//! Finds the enabled version of an executor, answers its queries, and reads its events.
 
 mod registry;
 
-use cairn_model::executor::check;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
 pub use cairn_model::executor::definition::{Abort, CommandExecutor};
 use cairn_model::executor::rows::Context;
 pub use cairn_model::executor::rows::{RowError, Rows};
+use cairn_model::executor::{Causes, check, refusal};
 use cairn_model::ids::Index;
-use cairn_model::limits::READ_BYTES_MAX;
-use cairn_model::proto::v1::{ExecutorReply, ExecutorRequest, ExecutorRow, Head};
+use cairn_model::limits::{EXECUTOR_ACCESS_BYTES, EXECUTOR_PAGE_BYTES_MAX, READ_BYTES_MAX};
+use cairn_model::proto::v1::{
+    ExecutorReply, ExecutorRequest, ExecutorRow, Head, ReadExecutorEvents, ReadExecutorEventsReply,
+};
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::kv::NoAnswer;
 use cairn_model::table::Read;
@@ -16,6 +21,8 @@ use cairn_model::time::ClusterTime;
 
 pub use self::registry::{Registry, check_registered};
 use crate::rows::calendar;
+use crate::schema::{EXECUTOR_EVENTS, ExecutorEventKey};
+use crate::wording::frozen;
 
 /// The key whose permissions an executor has.
 pub(crate) fn path(name: &str) -> Vec<u8> {
@@ -36,6 +43,11 @@ pub fn last_upgrade(head: &Head) -> Index {
     Index(head.executors.iter().map(|row| row.upgraded_at).max().unwrap_or(0))
 }
 
+/// What an event with so many bytes of JSON counts towards the bounds of the kept events and of a page.
+pub(crate) fn event_bytes(json_bytes: usize) -> u64 {
+    json_bytes as u64 + EXECUTOR_ACCESS_BYTES
+}
+
 impl Registry {
     /// Answers a query from a view.
     pub fn ask(
@@ -51,9 +63,49 @@ impl Registry {
         rights.read(&path(&request.name), b"")?;
         let (executor, row) = self.resolve(head, request)?;
         let now = calendar::at(head, now.max(ClusterTime(head.cluster_time_ms))).unwrap_or_default();
-        let rows = Rows::new(view, row, Context { now, user, work_max: READ_BYTES_MAX });
+        let context = Context { now, user, work_max: READ_BYTES_MAX, format: head.format, causes: Causes::Logged };
+        let rows = Rows::new(view, row, context);
         let answer = executor.query(&rows, &request.body);
         rows.finish()?;
         Ok(answer?)
+    }
+
+    /// Reads a page of events from a view.
+    pub fn read_events(
+        &self,
+        head: &Head,
+        view: &dyn Read,
+        request: &ReadExecutorEvents,
+        rights: Rights<'_>,
+    ) -> Result<ReadExecutorEventsReply, NoAnswer> {
+        let ReadExecutorEvents { name, from, .. } = request;
+        check(&ExecutorRequest { name: name.clone(), ..ExecutorRequest::default() })?;
+        rights.read(&path(name), b"")?;
+        let Some(row) = find(head, name) else {
+            // A program may follow its executor from its start, before the cluster has enabled it.
+            if self.versions().iter().any(|registered| registered.name == *name) {
+                return Ok(ReadExecutorEventsReply::default());
+            }
+            return Err(refusal(name, frozen::store::EXECUTOR_NOT_ENABLED).into());
+        };
+        let mut events = Vec::new();
+        if *from > row.events_dropped {
+            let mut bytes = 0;
+            let first = ExecutorEventKey { executor: name, number: *from };
+            EXECUTOR_EVENTS.under(name).from(first).scan(view, |event| {
+                // A reader takes the position of an event in the page for its number.
+                if event.key()?.number != from + events.len() as u64 {
+                    return Ok(ControlFlow::Break(()));
+                }
+                bytes += event_bytes(event.value_bytes().len());
+                events.push(Bytes::copy_from_slice(event.value_bytes()));
+                Ok(if bytes < limit!(EXECUTOR_PAGE_BYTES_MAX) {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                })
+            })?;
+        }
+        Ok(ReadExecutorEventsReply { events, last: row.events, last_dropped: row.events_dropped })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::panic::RefUnwindSafe;
+use std::sync::Arc;
 
 use cairn_model::error::Fault;
 use cairn_model::executor::untyped::Untyped;
@@ -15,23 +16,24 @@ use super::find;
 use crate::wording::frozen;
 
 /// What the embedding program has registered.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Registry(Vec<Registered>);
 
 // Executors keep their state in rows, so a panic leaves none half changed here. The public `StateReader` holds a registry and is unwind safe.
 impl RefUnwindSafe for Registry {}
 
+#[derive(Clone)]
 struct Registered {
     name: &'static str,
     version: u32,
     oldest_caller: u32,
-    code: Box<dyn Untyped>,
+    code: Arc<dyn Untyped>,
 }
 
 impl Registry {
     /// Registers one version of an executor without validating it; `check` does that.
     pub fn add<E: CommandExecutor>(&mut self, executor: E) {
-        let code = Box::new(executor);
+        let code = Arc::new(executor);
         self.0.push(Registered { name: E::NAME, version: E::VERSION, oldest_caller: E::OLDEST_CALLER, code });
     }
 

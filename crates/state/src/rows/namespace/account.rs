@@ -35,6 +35,12 @@ impl Delta {
         Self { runs: 1, ..Self::bytes(run.bytes) }
     }
 
+    /// Adds a live run whose journal has so many bytes.
+    pub(crate) fn add_run(&mut self, bytes: u64) {
+        self.runs += 1;
+        self.stored_bytes += bytes.cast_signed();
+    }
+
     pub(crate) fn bytes(bytes: u64) -> Self {
         Self { stored_bytes: bytes.cast_signed(), ..Self::default() }
     }
@@ -121,9 +127,20 @@ pub(crate) enum Growth {
 /// Checks growth against the bounds of the name's namespace. The last tenth of the bytes is kept for runs that are
 /// under way, so that they can end.
 pub(crate) fn check(rows: &impl Read, name: &str, growth: Growth) -> Result<Result<(), Reject>, Fault> {
+    check_beside(rows, name, growth, Delta::default())
+}
+
+/// Like [`check`], with a change that the namespace's account does not have yet.
+pub(crate) fn check_beside(
+    rows: &impl Read,
+    name: &str,
+    growth: Growth,
+    uncounted: Delta,
+) -> Result<Result<(), Reject>, Fault> {
     let namespace = namespace_of(rows, name)?;
     let quota = quota_of(rows, &namespace)?;
-    let used = of_namespace(rows, &namespace)?;
+    let mut used = of_namespace(rows, &namespace)?;
+    uncounted.add_to(&mut used);
     if let (Growth::Run(_), Some(max)) = (growth, quota.runs)
         && used.runs >= max
     {
