@@ -5,7 +5,7 @@
 //! | call a cluster: keys, watches, leases, locks, tuples, tasks, jobs | [`client`] |
 //! | write and serve durable workflows and objects | [`workflow`] |
 //! | run actors, supervision trees and applications | [`actor`] |
-//! | call a state machine that the members embed | [`executor`] |
+//! | call and test a state machine that the members embed | [`executor`] |
 //!
 //! The other modules have the types that these take and return. This crate contains no node. The crates `cairn-embed` and
 //! `cairn` export the same types under the same paths. The first adds an embedded node, and the second also the test kits.
@@ -17,18 +17,11 @@ pub mod actor;
 pub mod client;
 #[doc(hidden)]
 pub mod connection;
+pub mod executor;
 pub mod workflow;
 
 #[doc(inline)]
 pub use cairn_model::{error, ids, io, limits, proto, time};
-
-/// The caller's side of executors; see [`Client::executor`](client::Client::executor).
-pub mod executor {
-    #[doc(inline)]
-    pub use cairn_model::executor::{Abort, CommandExecutor, RowError, Rows};
-
-    pub use crate::client::executors::{ExecutorClient, ExecutorError};
-}
 
 /// The real implementations of the [I/O traits](io) that a client needs.
 pub mod os {

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use cairn::client::ClientError;
-use cairn::executor::{Abort, CommandExecutor, ExecutorError, Rows};
+use cairn::executor::{Abort, Bench, CommandExecutor, ExecutorError, Rows};
 use cairn::testing::{MemoryCluster, simulate_with};
 
 use super::seconds;
@@ -168,4 +168,17 @@ fn the_kit_finds_members_that_diverge() {
             sim.run(|client| async move { client.executor::<Counter<99>>().propose(()).await }).await.unwrap();
         },
     );
+}
+
+#[test]
+#[should_panic(expected = "executor counter is not deterministic: two tries of the command null differ in the reply")]
+fn the_bench_finds_a_command_that_is_not_deterministic() {
+    let _ = Bench::new(Counter::<99>).apply(());
+}
+
+#[test]
+fn the_bench_keeps_its_rows_in_an_upgrade() {
+    let mut bench = Bench::new(Counter::<1>);
+    assert_eq!(bench.apply(()), Ok(1));
+    assert_eq!(bench.upgrade(Counter::<2>).apply(()), Ok(3));
 }

@@ -1,6 +1,7 @@
 //! Clusters through the library's public interface: in memory, and on the test kit's simulated members.
 
 mod calendar;
+mod effects;
 mod executors;
 mod leases;
 mod rows;

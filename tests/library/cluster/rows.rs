@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn::executor::{Abort, CommandExecutor, Rows};
+use cairn::executor::{Abort, Bench, CommandExecutor, Rows};
 use cairn::testing::MemoryCluster;
 use proptest::prelude::*;
 use serde::{Deserialize, Serialize};
@@ -92,8 +92,11 @@ proptest! {
             let (cluster, mut map) = (cluster().await, BTreeMap::new());
             let client = cluster.client();
             client.executor::<Script<true>>().propose(vec![Put("a".into(), 20)]).await.unwrap();
+            let mut bench = Bench::new(Script::<false>);
             for steps in commands {
-                assert_eq!(client.executor::<Script<false>>().propose(steps.clone()).await.ok(), model(&mut map, steps));
+                let result = client.executor::<Script<false>>().propose(steps.clone()).await;
+                assert_eq!(result, bench.apply(steps.clone()));
+                assert_eq!(result.ok(), model(&mut map, steps));
             }
         });
     }
@@ -111,6 +114,7 @@ async fn a_command_beyond_a_limit_changes_nothing() {
         (vec![put(70_000), Get("k".into())], "the result has 70010 bytes as JSON; at most 65536"),
         (vec![put(1), Get("k".repeat(1 << 20))], "bytes as JSON; at most 1048576"),
     ] {
+        says(Bench::new(Script::<false>).apply(steps.clone()), words);
         says(script.propose(steps).await, words);
         assert_eq!(script.query("k".into()).await, Ok(None));
     }

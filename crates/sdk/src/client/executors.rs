@@ -4,10 +4,11 @@ use std::marker::PhantomData;
 
 use cairn_model::executor::{self, CommandExecutor};
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{ExecutorReply, ExecutorRequest, query_reply, query_request, reply};
+use cairn_model::proto::v1::{ExecutorReply, ExecutorRequest, ReadExecutorEvents, query_reply, query_request, reply};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::executor_events::Events;
 use super::{Client, ClientError, unexpected};
 
 /// Calls the executor `E` through any member. Clones share the client's session.
@@ -47,8 +48,8 @@ impl<E: CommandExecutor> ExecutorClient<E> {
     /// # Errors
     /// See [`ExecutorError`].
     pub async fn propose(&self, command: E::Command) -> Result<E::Reply, ExecutorError<E::Error>> {
-        match self.client.execute(Kind::RunExecutor(Self::encode(command)?)).await? {
-            reply::Kind::RunExecutor(reply) => Self::decode(&reply, ClientError::Unknown),
+        match self.client.execute(Kind::RunExecutor(encode::<E, _>(command)?)).await? {
+            reply::Kind::RunExecutor(reply) => decode::<E, _>(&reply, ClientError::Unknown),
             other => Err(unexpected(&other).into()),
         }
     }
@@ -69,41 +70,66 @@ impl<E: CommandExecutor> ExecutorClient<E> {
         self.ask(query, true).await
     }
 
+    /// Follows the executor's [events](cairn_model::executor::Rows::emit), starting with the one that has the number
+    /// `from`. The first event has the number 1.
+    ///
+    /// ```no_run
+    /// # use cairn_sdk::executor::{CommandExecutor, EventError, ExecutorClient};
+    /// # async fn example(seats: ExecutorClient<impl CommandExecutor>) -> Result<(), EventError> {
+    /// let mut sales = seats.events::<(String, u32)>(1);
+    /// loop {
+    ///     let event = sales.next().await?;
+    ///     println!("{}: {:?}", event.number, event.value);
+    /// }
+    /// # }
+    /// ```
+    pub fn events<T: DeserializeOwned>(&self, from: u64) -> Events<T> {
+        Events::new(self.client.clone(), E::NAME, from)
+    }
+
+    /// The number of the newest event, read linearizably; 0 before the first.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn last_event(&self) -> Result<u64, ClientError> {
+        let read = ReadExecutorEvents { name: E::NAME.into(), from: 0, wait_ms: 0 };
+        Ok(self.client.read_executor_events(read).await?.last)
+    }
+
     async fn ask(&self, query: E::Query, serializable: bool) -> Result<E::Answer, ExecutorError<E::Error>> {
-        match self.client.query_any(query_request::Kind::AskExecutor(Self::encode(query)?), serializable).await? {
-            query_reply::Kind::AskExecutor(reply) => Self::decode(&reply, ClientError::Invalid),
+        match self.client.query_any(query_request::Kind::AskExecutor(encode::<E, _>(query)?), serializable).await? {
+            query_reply::Kind::AskExecutor(reply) => decode::<E, _>(&reply, ClientError::Invalid),
             other => Err(unexpected(&other).of_read().into()),
         }
     }
+}
 
-    fn encode<T: Serialize + DeserializeOwned>(request: T) -> Result<ExecutorRequest, ClientError> {
-        // JSON turns a NaN into null, for example. Only here can the caller learn the cause.
-        let body = serde_json::to_vec(&request).and_then(|body| serde_json::from_slice::<T>(&body).map(|_| body));
-        let invalid =
-            |error| ClientError::Invalid(format!("executor {}: JSON cannot carry the request: {error}", E::NAME));
-        let request = ExecutorRequest {
-            name: E::NAME.into(),
-            version: E::VERSION,
-            body: body.map_err(invalid)?.into(),
-            must_not_grow: false,
-        };
-        executor::check(&request).map_err(|reject| ClientError::Invalid(reject.to_string()))?;
-        Ok(request)
-    }
+/// Encodes a command or a query for the executor `E`.
+pub fn encode<E: CommandExecutor, T: Serialize + DeserializeOwned>(request: T) -> Result<ExecutorRequest, ClientError> {
+    // JSON turns a NaN into null, for example. Only here can the caller learn the cause.
+    let body = serde_json::to_vec(&request).and_then(|body| serde_json::from_slice::<T>(&body).map(|_| body));
+    let invalid = |error| ClientError::Invalid(format!("executor {}: JSON cannot carry the request: {error}", E::NAME));
+    let request = ExecutorRequest {
+        name: E::NAME.into(),
+        version: E::VERSION,
+        body: body.map_err(invalid)?.into(),
+        must_not_grow: false,
+    };
+    executor::check(&request).map_err(|reject| ClientError::Invalid(reject.to_string()))?;
+    Ok(request)
+}
 
-    /// `undecoded` is the error for a request that has succeeded, with a result of another type.
-    fn decode<T: DeserializeOwned>(
-        reply: &ExecutorReply,
-        undecoded: fn(String) -> ClientError,
-    ) -> Result<T, ExecutorError<E::Error>> {
-        let why =
-            |what, error| format!("executor {} {what} that version {} cannot decode: {error}", E::NAME, E::VERSION);
-        if reply.is_error {
-            let error = serde_json::from_slice(&reply.body);
-            return Err(ExecutorError::Rejected(
-                error.map_err(|error| ClientError::Invalid(why("returned an error", error)))?,
-            ));
-        }
-        Ok(serde_json::from_slice(&reply.body).map_err(|error| undecoded(why("succeeded with a result", error)))?)
+/// Decodes a reply of the executor `E`. `undecoded` is the error for a request that has succeeded, with a result of another type.
+pub fn decode<E: CommandExecutor, T: DeserializeOwned>(
+    reply: &ExecutorReply,
+    undecoded: fn(String) -> ClientError,
+) -> Result<T, ExecutorError<E::Error>> {
+    let why = |what, error| format!("executor {} {what} that version {} cannot decode: {error}", E::NAME, E::VERSION);
+    if reply.is_error {
+        let error = serde_json::from_slice(&reply.body);
+        return Err(ExecutorError::Rejected(
+            error.map_err(|error| ClientError::Invalid(why("returned an error", error)))?,
+        ));
     }
+    Ok(serde_json::from_slice(&reply.body).map_err(|error| undecoded(why("succeeded with a result", error)))?)
 }

@@ -42,6 +42,7 @@ impl<T> Hedging<T> {
             query_request::Kind::GetRun(get) => get.wait_ms,
             query_request::Kind::GetInvocation(get) => get.wait_ms,
             query_request::Kind::FindTuples(find) => find.wait_ms,
+            query_request::Kind::ReadExecutorEvents(read) => read.wait_ms,
             _ => 0,
         }))
     }

@@ -66,6 +66,15 @@ impl Client {
         Ok(())
     }
 
+    /// Whether the cluster is known to have reached a format. A member that is behind may still deny it.
+    pub(crate) async fn has_format(&self, needed: u32) -> Result<bool, ClientError> {
+        if self.lock().format < needed {
+            let found = self.status().await?.format;
+            self.lock().format = found;
+        }
+        Ok(self.lock().format >= needed)
+    }
+
     /// Reads a run and one page of its journal, starting at entry `from`, linearizably.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_model::executor::CommandExecutor;
 use cairn_model::ids::{Revision, TaskId};
 use cairn_model::io::Clock;
 use cairn_model::limits::{RUN_ERROR_BYTES_MAX, RUN_VALUE_BYTES_MAX, WORKFLOW_NAME_BYTES_MAX};
@@ -34,6 +35,8 @@ use super::mocks::World;
 use super::records::{self, named, word};
 use super::signals::Accepts;
 use super::step::{Step, StepCall};
+use crate::client::ClientError;
+use crate::client::executors::{self, ExecutorError};
 
 /// Why a handler ends without a result. `?` converts any error that implements [`Display`] to [`Stop::Failed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -352,6 +355,30 @@ impl Run {
                 reply::Kind::Txn(reply) => Ok(reply.succeeded),
                 other => Err(unexpected(&other)),
             }
+        })
+    }
+
+    /// Applies a command of an executor, exactly once. The inner error is the executor's own.
+    ///
+    /// If the cluster refuses the command for any other reason, such as a missing permission, a version that is not
+    /// enabled, or a panic of the executor, the run is blocked and shows the reason. The call tries again until it
+    /// succeeds. A cancellation ends that, unless the handler has made the call to compensate for it.
+    pub fn propose<E: CommandExecutor>(&self, command: E::Command) -> Call<Result<E::Reply, E::Error>> {
+        let request = executors::encode::<E, _>(command).map_err(|error| error.to_string());
+        let change = self.change(label("propose", E::NAME.as_bytes()), request.map(Command::RunExecutor));
+        let run = self.0.clone();
+        Box::pin(async move {
+            let reply = match change.await? {
+                reply::Kind::RunExecutor(reply) => reply,
+                other => return Err(unexpected(&other)),
+            };
+            match executors::decode::<E, _>(&reply, ClientError::Invalid) {
+                Ok(reply) => return Ok(Ok(reply)),
+                Err(ExecutorError::Rejected(error)) => return Ok(Err(error)),
+                // The code has changed since the reply was recorded. The run is stuck until that is undone.
+                Err(ExecutorError::Client(error)) => run.be_stuck(error.to_string()),
+            }
+            std::future::pending().await
         })
     }
 

@@ -14,15 +14,17 @@ use std::time::Duration;
 
 use cairn_model::error;
 use cairn_model::error::{AuthReject, Reject, Repeats};
+use cairn_model::executor::calls_executor;
 use cairn_model::ids::ClusterId;
 use cairn_model::io::{Io, TaskHandle};
 use cairn_model::limits::{
     BATCH_BYTES_MAX, HOST_LEASE, HOST_RENEWAL, RUN_RECORDS_MAX, TICK, WATCH_PATIENCE, WORKER_ATTEMPT,
 };
 use cairn_model::proto::v1::command::Kind;
+use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{DurableService, FollowReply, KeepHost, RecordRuns, RunRecord, RunState, Served, reply};
-use cairn_model::rules::command;
 use cairn_model::rules::workflow::PROTOCOL;
+use cairn_model::rules::{command, format};
 use cairn_model::time::Monotonic;
 use cairn_model::wire::Wire as _;
 use tokio::sync::Notify;
@@ -375,7 +377,7 @@ impl Session {
     /// Sends as many queued records as fit in one command. Returns false if the cluster rejects this host.
     async fn report_some(&self) -> bool {
         let mut bytes = 0;
-        let records: Vec<RunRecord> = {
+        let mut records: Vec<RunRecord> = {
             let waiting = self.records();
             let fits = |(_, record): &&(u64, RunRecord)| {
                 bytes += record.encoded_len();
@@ -384,6 +386,7 @@ impl Session {
             let some = waiting.iter().take(limit!(RUN_RECORDS_MAX)).take_while(fits).count().max(1);
             waiting.iter().take(some).map(|(_, record)| record.clone()).collect()
         };
+        self.defer_unsupported(&mut records).await;
         match execute(&self.client, self.cluster, Kind::RecordRuns(RecordRuns { host: self.id, records })).await {
             Ok(reply::Kind::RecordRuns(reply)) => {
                 let taken: Vec<_> = self.records().drain(..reply.taken as usize).collect();
@@ -404,6 +407,20 @@ impl Session {
             }
         }
         true
+    }
+
+    /// Defers the commands of executors during a rolling upgrade. An earlier format would answer them with an error,
+    /// and so fail their runs.
+    async fn defer_unsupported(&self, records: &mut [RunRecord]) {
+        let is_proposal = |record: &RunRecord| matches!(&record.kind, Some(Said::Change(it)) if calls_executor(it));
+        let needed = format::EXECUTOR_EFFECTS;
+        if !records.iter().any(is_proposal) || self.client.has_format(needed).await == Ok(true) {
+            return;
+        }
+        for record in records.iter_mut().filter(|record| is_proposal(record)) {
+            record.deferred =
+                format!("this needs format {needed}, and the cluster has not reported it: upgrade all members");
+        }
     }
 
     /// Streams updates of this host's runs, failing over between members. Never returns.
