@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use cairn_model::error::Fault;
-use cairn_model::limits::{ATTEMPTS_KEPT, AUDIT_KEPT, SESSION_WINDOW_MAX};
+use cairn_model::limits::{
+    ATTEMPTS_KEPT, AUDIT_KEPT, EXECUTOR_ACCESS_BYTES, EXECUTOR_EVENTS_BYTES_MAX, SESSION_WINDOW_MAX,
+};
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1::{self, Head, Resources, Task, Worker, WorkerStatus};
 use cairn_model::table::{Read, Table};
@@ -177,6 +179,16 @@ fn counters(
             "bytes of executors",
             executors.iter().map(|it| it.bytes + it.rows * (it.name.len() as u64 + 1)).sum(),
             sum(Table::ExecutorRows, |key, value| key.len() + value.len())?,
+        ),
+        (
+            "events of executors",
+            executors.iter().map(|it| it.events - it.events_dropped).sum(),
+            count(Table::ExecutorEvents)?,
+        ),
+        (
+            "bytes of executors' events, within their bound",
+            executors.iter().map(|it| it.events_bytes.min(cairn_model::limit!(EXECUTOR_EVENTS_BYTES_MAX))).sum(),
+            sum(Table::ExecutorEvents, |_, value| value.len() + EXECUTOR_ACCESS_BYTES as usize)?,
         ),
         ("removed tuples", tuples.removed - tuples.deleted, of_tuples(|tuple| tuple.is_removed.into())?),
         ("tuples", tuples.written - tuples.removed, of_tuples(|tuple| (!tuple.is_removed).into())?),

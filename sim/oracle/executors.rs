@@ -1,5 +1,6 @@
 //! Oracle: an executor's commands are transactions that take effect at most once, in one order that respects real time
-//! (Herlihy & Wing, "Linearizability", 1990). Its version changes only when every member has the new one.
+//! (Herlihy & Wing, "Linearizability", 1990). That holds for their events and for the runs that they start, too. A run's
+//! command takes effect once. The executor's version changes only when every member has the new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{Applied, Disks, Evidence, Oracle, Violations};
 use crate::load::executors::Executors;
+use crate::plan::limits;
+
+/// The user who may read the executor and serve its runs, but not propose.
+pub(crate) const AUDITOR: &str = "auditor";
+/// The user who may propose, but not start runs.
+pub(crate) const CLERK: &str = "clerk";
 
 /// A line of the executor's list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -20,6 +27,19 @@ pub(crate) struct Line {
     pub(crate) version: u32,
     /// The markers that the command saw after it had moved the only one.
     pub(crate) ends: usize,
+    /// Who has proposed it.
+    pub(crate) user: String,
+    /// The number of the newest event, after the command's own.
+    pub(crate) last_event: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Proposer {
+    Client,
+    /// A run that a client starts.
+    RunOfClient,
+    /// A run that the command with this id starts.
+    RunOf(u64),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -31,6 +51,8 @@ pub(crate) enum Fate {
 
 #[derive(Debug)]
 struct Proposal {
+    proposer: Proposer,
+    events: u64,
     version: u32,
     may_commit: bool,
     /// The lines that were known when it began.
@@ -51,14 +73,22 @@ pub(crate) struct Reading {
 pub(crate) struct Ledger {
     /// The lines that some client knows to exist.
     pub(crate) known_length: usize,
+    /// The events that some client knows to exist.
+    pub(crate) known_events: u64,
     proposals: Vec<Proposal>,
     readings: Vec<Reading>,
+    /// What followers have got: each number with its event.
+    events: BTreeSet<(u64, (u64, u64))>,
+    /// The ids of all runs, once they have ended.
+    runs: Option<BTreeSet<u64>>,
+    fault: Option<String>,
 }
 
 impl Ledger {
     /// Returns the id of a new command.
-    pub(crate) fn begin(&mut self, version: u32, may_commit: bool) -> u64 {
-        self.proposals.push(Proposal { version, may_commit, after: self.known_length, fate: Fate::Unknown });
+    pub(crate) fn begin(&mut self, proposer: Proposer, version: u32, may_commit: bool, events: u64) -> u64 {
+        let after = self.known_length;
+        self.proposals.push(Proposal { proposer, events, version, may_commit, after, fate: Fate::Unknown });
         self.proposals.len() as u64 - 1
     }
 
@@ -71,10 +101,77 @@ impl Ledger {
 
     pub(crate) fn note(&mut self, reading: Reading) {
         self.known_length = self.known_length.max(reading.first + reading.lines.len());
+        self.known_events = self.known_events.max(reading.lines.last().map_or(0, |line| line.last_event));
         self.readings.push(reading);
     }
 
+    pub(crate) fn note_fault(&mut self, what: String) {
+        self.fault.get_or_insert(what);
+    }
+
+    pub(crate) fn note_event(&mut self, expected: u64, number: u64, event: (u64, u64)) {
+        if number != expected {
+            self.note_fault(format!("a follower got event {number} in place of {expected}"));
+        }
+        self.known_events = self.known_events.max(number);
+        self.events.insert((number, event));
+    }
+
+    /// `known` events existed before the read.
+    pub(crate) fn note_last_event(&mut self, last: u64, known: u64) {
+        if last < known {
+            self.note_fault(format!("the newest event was {known}, and then {last}"));
+        }
+        self.known_events = self.known_events.max(last);
+    }
+
+    /// The load's events fit into the real bound many times.
+    pub(crate) fn note_compacted(&mut self, wanted: u64, oldest: u64) {
+        if oldest <= wanted || limits::small("EXECUTOR_EVENTS_BYTES_MAX").is_none() {
+            self.note_fault(format!("event {wanted} is compacted, and the oldest is {oldest}"));
+        }
+    }
+
+    /// Takes the results of all runs. The whole list must have been read after them.
+    pub(crate) fn note_runs(&mut self, results: BTreeMap<u64, Option<usize>>) {
+        for (id, proposal) in (0..).zip(&mut self.proposals).filter(|(_, it)| it.proposer != Proposer::Client) {
+            proposal.fate = results.get(&id).copied().flatten().map_or(Fate::NotDone, Fate::At);
+            if proposal.may_commit && results.get(&id) == Some(&None) {
+                self.fault.get_or_insert(format!("the command of run {id} was rejected"));
+            }
+        }
+        self.runs = Some(results.into_keys().collect());
+    }
+
+    /// Checks that the events are those of the lines, and that exactly the lines' commands have started their runs.
+    fn check_effects(&self, list: &BTreeMap<usize, &Line>) -> Result<(), String> {
+        let Some(runs) = &self.runs else { return Ok(()) };
+        let mut events = Vec::new();
+        for line in list.values() {
+            events.extend((0..self.proposals[line.id as usize].events).map(|part| (line.id, part)));
+            if line.last_event != events.len() as u64 {
+                return Err(format!("the commands up to {line:?} have emitted {} events", events.len()));
+            }
+        }
+        let is_wrong = |(number, event): &&(u64, (u64, u64))| events.get(*number as usize - 1) != Some(event);
+        if let Some(wrong) = self.events.iter().find(is_wrong) {
+            return Err(format!("a follower got {wrong:?}, and the events are {events:?}"));
+        }
+        let lines = BTreeMap::from_iter(list.values().map(|line| (line.id, *line)));
+        for (id, proposal) in (0..).zip(&self.proposals) {
+            let Proposer::RunOf(starter) = proposal.proposer else { continue };
+            let line = lines.get(&starter);
+            if line.is_some() != runs.contains(&id) || line.is_some_and(|line| line.user == CLERK) {
+                return Err(format!("the command {starter} has left {line:?}, and run {id}: {}", runs.contains(&id)));
+            }
+        }
+        Ok(())
+    }
+
     fn check(&self) -> Result<(), String> {
+        if let Some(fault) = &self.fault {
+            return Err(fault.clone());
+        }
         let mut list = BTreeMap::new();
         for reading in &self.readings {
             let mut lines = (reading.first..).zip(&reading.lines);
@@ -90,11 +187,12 @@ impl Ledger {
             let proposal = &self.proposals[line.id as usize];
             let is_allowed = proposal.may_commit && [Fate::At(*position), Fate::Unknown].contains(&proposal.fate);
             let is_in_order = *position >= proposal.after && line.version >= proposal.version.max(version);
-            if !(is_allowed && is_in_order && line.ends == 1 && seen.insert(line.id)) {
+            if !(is_allowed && is_in_order && line.ends == 1 && line.user != AUDITOR && seen.insert(line.id)) {
                 return Err(format!("{line:?} is at {position}, after {proposal:?}"));
             }
             version = line.version;
         }
+        self.check_effects(&list)?;
         let is_lost = |(id, proposal): &(u64, &Proposal)| matches!(proposal.fate, Fate::At(position) if list.get(&position).is_some_and(|line| line.id != *id));
         (0..).zip(&self.proposals).find(is_lost).map_or(Ok(()), |lost| Err(format!("{lost:?} is lost")))
     }
@@ -136,7 +234,7 @@ impl Oracle for Versions {
     }
 
     fn at_end(&self, evidence: &Evidence<'_>, violations: &Violations) {
-        if let Err(what) = evidence.loads.get::<Executors>().ledger.lock().unwrap().check() {
+        if let Err(what) = evidence.loads.get::<Executors>().ledger().check() {
             violations.add("an executor applies each command once", what);
         }
     }

@@ -21,11 +21,12 @@ use super::chores::CHORE;
 use super::jobs::Patience;
 use super::timers::{NOT_EARLY, Timers};
 use super::{Violations, outcomes};
+use crate::load::executors::FOLLOW_UP;
 use crate::load::workflows::program::{Came, Features, Op, may_come};
 use crate::load::workflows::{INTRUDER, NAME, VAULT, start};
 
 /// Once all is healed, all runs end within this.
-pub(super) const RUNS_MAX: Duration = Duration::from_secs(120);
+pub(crate) const RUNS_MAX: Duration = Duration::from_secs(120);
 /// What each put adds to that under a quota: a small one admits only a few puts between two compactions.
 const PUT_UNDER_QUOTA: Duration = Duration::from_millis(200);
 
@@ -369,8 +370,8 @@ impl Check<'_> {
                 patience.pause("the runs cannot be listed").await?;
                 continue;
             };
-            // `objects` judges the calls of handlers.
-            runs.retain(|run| run.invocation.is_none());
+            // `objects` judges the calls of handlers, and `executors` the runs of its own workflow.
+            runs.retain(|run| run.invocation.is_none() && run.workflow != FOLLOW_UP);
             let live: Vec<&Run> =
                 runs.iter().filter(|run| matches!(run.state(), RunState::Running | RunState::Stuck)).collect();
             if live.is_empty() {

@@ -199,7 +199,7 @@ pub(crate) fn tuples(it: &Source<'_, '_>) -> v1::ChangeTuples {
     v1::ChangeTuples { space: it.text(&["a", "a", "b"]), change: Some(change) }
 }
 
-/// An executor that stores each number under its parity.
+/// An executor that stores each number under its parity. Some numbers emit an event, or start up to three runs.
 pub(crate) struct Numbers;
 
 impl CommandExecutor for Numbers {
@@ -212,6 +212,12 @@ impl CommandExecutor for Numbers {
     type Error = ();
 
     fn apply(&self, rows: &mut Rows<'_>, number: u64) -> Result<(), Abort<()>> {
+        if number % 3 == 1 {
+            rows.emit(&number)?;
+        }
+        for id in 0..(number / 25).saturating_sub(4).min(3) {
+            rows.start_workflow(["w", "w", "flow"][(number % 3 + id) as usize % 3], &(1 + id).to_string(), &1)?;
+        }
         Ok(rows.put(&(number % 2).to_string(), &number)?)
     }
 
