@@ -402,6 +402,11 @@ impl NodeBuilder {
         self
     }
 
+    #[doc(hidden)]
+    pub fn executors_mut(&mut self) -> &mut Registry {
+        &mut self.executors
+    }
+
     /// Sets an observer of the member's Raft events.
     pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
         self.observer = observer;

@@ -171,7 +171,7 @@ fn the_kit_finds_members_that_diverge() {
 }
 
 #[test]
-#[should_panic(expected = "executor counter is not deterministic: two tries of the command null differ in the reply")]
+#[should_panic(expected = "executor counter is not deterministic: after the command null, the row `count` is")]
 fn the_bench_finds_a_command_that_is_not_deterministic() {
     let _ = Bench::new(Counter::<99>).apply(());
 }

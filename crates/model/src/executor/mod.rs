@@ -1,5 +1,6 @@
 //! The interface of executors: the trait that a program implements, and its rows. `cairn-state` applies their commands.
 
+pub mod attempt;
 pub mod definition;
 mod json;
 pub mod rows;

@@ -8,10 +8,11 @@ use std::ops::{Bound, ControlFlow};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::attempt::Attempt;
 use super::{Causes, is_finite, refusal, to_json};
-use crate::error::Fault;
+use crate::error::{Fault, Reject};
 use crate::limits::{EXECUTOR_ACCESS_BYTES, EXECUTOR_KEY_BYTES_MAX, EXECUTOR_START_BYTES, EXECUTOR_VALUE_BYTES_MAX};
-use crate::proto::v1::ExecutorRow;
+use crate::proto::v1::{ExecutorReply, ExecutorRow};
 use crate::rules::kv::NoAnswer;
 use crate::rules::{format, workflow};
 use crate::table::{Read, Table, prefix_range};
@@ -36,6 +37,9 @@ pub struct Context<'a> {
     /// The bytes that the request may read and write.
     #[doc(hidden)]
     pub work_max: u64,
+    /// The index of the command's entry in the log; 0 for a query.
+    #[doc(hidden)]
+    pub entry: u64,
     /// The format of the state.
     #[doc(hidden)]
     pub format: u32,
@@ -44,7 +48,7 @@ pub struct Context<'a> {
 }
 
 /// The buffered writes of a command, and the executor's totals after them.
-#[derive(PartialEq)]
+#[derive(Clone)]
 pub struct Changes {
     /// By the key in the table; `None` deletes.
     #[doc(hidden)]
@@ -61,7 +65,7 @@ pub struct Changes {
 }
 
 /// A run that a command starts.
-#[derive(Clone, PartialEq)]
+#[derive(Clone)]
 pub struct Start {
     /// The workflow's name.
     pub workflow: String,
@@ -219,6 +223,21 @@ impl<'a> Rows<'a> {
             Some(_) => return Err(self.fail(format!("the command starts the run {workflow}/{id} with two inputs"))),
         }
         Ok(())
+    }
+
+    #[doc(hidden)]
+    pub fn entry(&self) -> u64 {
+        self.context.entry
+    }
+
+    /// What a command with this result would do. `None` if the member's database has failed.
+    #[doc(hidden)]
+    pub fn attempt(&self, result: Result<ExecutorReply, Reject>) -> Option<Attempt> {
+        match self.failure.get() {
+            None => Some(result.map(|reply| (reply, self.changes.clone()))),
+            Some(NoAnswer::Rejected(reject)) => Some(Err(reject.clone())),
+            Some(_) => None,
+        }
     }
 
     pub(super) fn causes(&self) -> Causes {

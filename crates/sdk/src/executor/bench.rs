@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use cairn_model::error::{Fault, Reject};
+use cairn_model::executor::attempt::{Attempt, Difference, difference};
 use cairn_model::executor::rows::{Changes, Context, Start};
 use cairn_model::executor::{Causes, CommandExecutor, Rows, refusal, untyped};
 use cairn_model::limits::{EXECUTOR_WORK_BYTES_MAX, READ_BYTES_MAX};
-use cairn_model::proto::v1::{ExecutorReply, ExecutorRow};
+use cairn_model::proto::v1::ExecutorRow;
 use cairn_model::rules::format;
-use cairn_model::rules::kv::NoAnswer;
 use cairn_model::table::{EachRow, KeyRange, Read, Table};
 use cairn_model::time::WallTime;
 use serde::de::DeserializeOwned;
@@ -63,8 +63,7 @@ pub struct Bench<E> {
     user: String,
 }
 
-/// A reply with the changes that it would make, or a refusal.
-type Attempt = Result<(ExecutorReply, Changes), Reject>;
+const READABLE: &str = "rows in memory can be read";
 
 impl<E: CommandExecutor> Bench<E> {
     /// Starts without rows, at 2026-01-01 00:00 UTC, and with a caller that has no login.
@@ -84,9 +83,12 @@ impl<E: CommandExecutor> Bench<E> {
     pub fn apply(&mut self, command: E::Command) -> Result<E::Reply, ExecutorError<E::Error>> {
         let request = encode::<E, _>(command)?;
         let first = self.attempt(&request.body);
-        if let Some(what) = difference(&first, &self.attempt(&request.body)) {
+        if let Some(Difference { what, values: [one, other] }) = difference([&first, &self.attempt(&request.body)]) {
             let command = String::from_utf8_lossy(&request.body);
-            panic!("executor {} is not deterministic: two tries of the command {command} differ in {what}", E::NAME);
+            panic!(
+                "executor {} is not deterministic: after the command {command}, {what} is {one}, and in a second try {other}",
+                E::NAME
+            );
         }
         let (reply, changes) = first.map_err(ClientError::Rejected)?;
         if !reply.is_error {
@@ -105,7 +107,7 @@ impl<E: CommandExecutor> Bench<E> {
     pub fn query(&self, query: E::Query) -> Result<E::Answer, ExecutorError<E::Error>> {
         let rows = self.open(READ_BYTES_MAX);
         let answer = untyped::query(&self.executor, &rows, &encode::<E, _>(query)?.body);
-        let answer = finish(rows).and(answer).map_err(ClientError::Rejected)?;
+        let (answer, _) = rows.attempt(answer).expect(READABLE).map_err(ClientError::Rejected)?;
         decode::<E, _>(&answer, ClientError::Invalid)
     }
 
@@ -149,15 +151,15 @@ impl<E: CommandExecutor> Bench<E> {
 
     fn open(&self, work_max: u64) -> Rows<'_> {
         let now = WallTime(self.now_ms);
-        let context = Context { now, user: &self.user, work_max, format: format::NEWEST, causes: Causes::Shown };
+        let context =
+            Context { now, user: &self.user, work_max, entry: 0, format: format::NEWEST, causes: Causes::Shown };
         Rows::new(&self.rows, self.totals.clone(), context)
     }
 
     fn attempt(&self, command: &[u8]) -> Attempt {
         let mut rows = self.open(EXECUTOR_WORK_BYTES_MAX);
         let reply = untyped::apply(&self.executor, &mut rows, command);
-        let changes = finish(rows)?;
-        Ok((reply?, changes))
+        rows.attempt(reply).expect(READABLE)
     }
 
     fn commit(&mut self, changes: Changes) -> Result<(), Reject> {
@@ -181,44 +183,6 @@ impl<E: CommandExecutor> Bench<E> {
         self.totals = changes.totals;
         Ok(())
     }
-}
-
-fn finish(rows: Rows<'_>) -> Result<Changes, Reject> {
-    rows.finish().map_err(|failure| match failure {
-        NoAnswer::Rejected(reject) => reject,
-        _ => unreachable!("rows in memory can be read"),
-    })
-}
-
-/// What two tries of a command differ in, as far as the cluster would store it.
-fn difference(first: &Attempt, second: &Attempt) -> Option<String> {
-    let (Ok((reply, one)), Ok((other_reply, other))) = (first, second) else {
-        return (first != second).then(|| "whether or why it is refused".into());
-    };
-    let text = |json: &[u8]| String::from_utf8_lossy(json).into_owned();
-    if reply != other_reply {
-        return Some(format!("the reply: {} and {}", text(&reply.body), text(&other_reply.body)));
-    }
-    if reply.is_error {
-        return None;
-    }
-    for key in one.writes.keys().chain(other.writes.keys()) {
-        let values = [one, other].map(|changes| changes.writes.get(key));
-        if values[0] != values[1] {
-            let [value, other_value] = values.map(|value| match value {
-                Some(Some(value)) => text(value),
-                Some(None) => "deleted".into(),
-                None => "not written".into(),
-            });
-            // The stored key begins with the executor's name and a separator.
-            let key = text(&key[one.totals.name.len() + 1..]);
-            return Some(format!("the row `{key}`: {value} and {other_value}"));
-        }
-    }
-    if one.events != other.events {
-        return Some("the events".into());
-    }
-    (one.starts != other.starts).then(|| "the runs that it starts".into())
 }
 
 fn expect<T: DeserializeOwned>(what: &str, json: &[u8]) -> T {

@@ -57,7 +57,8 @@ pub(crate) fn run(apply: &mut Apply<'_>, request: &ExecutorRequest, user: &str) 
     let bytes_before = row.bytes;
     let work_max = apply.budget.left()?.min(EXECUTOR_WORK_BYTES_MAX);
     let now = calendar::now(&apply.head).unwrap_or_default();
-    let context = Context { now, user, work_max, format: apply.head.format, causes: Causes::Logged };
+    let entry = apply.head.applied_index + 1;
+    let context = Context { now, user, work_max, entry, format: apply.head.format, causes: Causes::Logged };
     let mut rows = Rows::new(&apply.rows, row, context);
     let reply = executor.apply(&mut rows, &request.body);
     let work = rows.work();

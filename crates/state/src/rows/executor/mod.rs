@@ -63,7 +63,8 @@ impl Registry {
         rights.read(&path(&request.name), b"")?;
         let (executor, row) = self.resolve(head, request)?;
         let now = calendar::at(head, now.max(ClusterTime(head.cluster_time_ms))).unwrap_or_default();
-        let context = Context { now, user, work_max: READ_BYTES_MAX, format: head.format, causes: Causes::Logged };
+        let context =
+            Context { now, user, work_max: READ_BYTES_MAX, entry: 0, format: head.format, causes: Causes::Logged };
         let rows = Rows::new(view, row, context);
         let answer = executor.query(&rows, &request.body);
         rows.finish()?;

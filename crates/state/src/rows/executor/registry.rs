@@ -16,13 +16,12 @@ use super::find;
 use crate::wording::frozen;
 
 /// What the embedding program has registered.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub struct Registry(Vec<Registered>);
 
 // Executors keep their state in rows, so a panic leaves none half changed here. The public `StateReader` holds a registry and is unwind safe.
 impl RefUnwindSafe for Registry {}
 
-#[derive(Clone)]
 struct Registered {
     name: &'static str,
     version: u32,
@@ -35,6 +34,16 @@ impl Registry {
     pub fn add<E: CommandExecutor>(&mut self, executor: E) {
         let code = Arc::new(executor);
         self.0.push(Registered { name: E::NAME, version: E::VERSION, oldest_caller: E::OLDEST_CALLER, code });
+    }
+
+    /// Registers the executors of another registry, too. Of two with one name and version, the first applies commands.
+    pub fn append(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    /// Visits the name, the version and the code of each executor. The test kit replaces the code with a wrapper.
+    pub fn codes_mut(&mut self) -> impl Iterator<Item = (&'static str, u32, &mut Arc<dyn Untyped>)> {
+        self.0.iter_mut().map(|it| (it.name, it.version, &mut it.code))
     }
 
     /// Checks names, versions and their number.
