@@ -6,7 +6,8 @@
 //! | call a cluster: keys, watches, leases, locks, tuples, tasks, jobs | [`client`] |
 //! | run a node in your process | [`node`], or [`open`] for a single one |
 //! | replicate a state machine of your own | [`executor`], and [`testing`] for a cluster in a test |
-//! | write, serve and test durable workflows and objects | [`workflow`] |
+//! | write and serve durable workflows and objects | [`workflow`] |
+//! | run your whole program in the simulator | [`machine`], and `testing::Test` with the feature `sim` |
 //! | run actors, supervision trees and applications | [`actor`], and [`release`] to configure them from a file |
 //!
 //! The other modules have the types that these take and return. Two smaller crates build faster: `cairn-sdk` has the
@@ -106,6 +107,8 @@ pub mod workflow;
 
 #[doc(inline)]
 pub use cairn_model::{error, ids, io, limits, proto, time};
+#[doc(inline)]
+pub use cairn_sdk::{machine, sometimes};
 
 pub use self::os::open;
 #[cfg(feature = "sim")]

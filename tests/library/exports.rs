@@ -14,6 +14,8 @@ const PUBLIC_MODULES: &[&str] = &[
     "cairn_sdk::actor::*",
     "cairn_sdk::client::*",
     "cairn_sdk::executor::*",
+    "cairn_sdk::machine",
+    "cairn_sdk::sometimes",
     "cairn_sdk::workflow::*",
     "cairn_sim::kit",
 ];

@@ -10,6 +10,7 @@ use cairn_sdk::error::Fault;
 use cairn_sdk::ids::Address;
 use cairn_sdk::io::Io;
 use cairn_sdk::limits::REQUEST_TIMEOUT;
+use cairn_sdk::machine::Machine;
 use cairn_sdk::workflow::Host;
 use futures_util::FutureExt as _;
 use futures_util::future::Shared;
@@ -99,6 +100,20 @@ impl EmbeddedNode {
     pub async fn actors(&self, mut settings: SystemBuilder) -> Result<System, actor::Error> {
         self.place_beside(&mut settings);
         settings.start(self.io.clone(), self.client(REQUEST_TIMEOUT)).await
+    }
+
+    /// Creates a [`Machine`] whose client calls this node, for a program that also runs in the simulator. It handles no
+    /// signal; give it one with [`Machine::until`], and let its work end before the node.
+    ///
+    /// # Errors
+    /// The operating system has no randomness.
+    pub fn machine(&self) -> Result<Machine, Fault> {
+        let shared = self.shared();
+        let place_actors = move |mut settings| {
+            shared.place_beside(&mut settings);
+            std::future::ready(Ok(settings)).boxed()
+        };
+        Machine::of_process(self.io.clone(), self.client(REQUEST_TIMEOUT), Box::new(place_actors))
     }
 
     /// Transfers leadership, finishes the calls in progress, and stops the node. When this returns, its port and its data

@@ -35,7 +35,7 @@ mod handle;
 mod thread;
 
 #[doc(inline)]
-pub use cairn_sdk::{actor, client, error, executor, ids, io, limits, os, proto, time, workflow};
+pub use cairn_sdk::{actor, client, error, executor, ids, io, limits, machine, os, proto, sometimes, time, workflow};
 
 /// A node in your process; see [`EmbeddedNode`](node::EmbeddedNode).
 pub mod node {

@@ -6,7 +6,8 @@
 
 use std::sync::OnceLock;
 
-/// Marks the situation of this name. A condition is evaluated only under the simulator.
+/// Marks a rare situation, so that a simulated test can require that some seed reaches it: `sometimes!("sold out")`, or
+/// `sometimes!(attempt > 1, "a charge was repeated")`. The condition is evaluated only in the simulator.
 #[macro_export]
 macro_rules! sometimes {
     ($name:literal) => {

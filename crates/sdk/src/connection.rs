@@ -161,6 +161,6 @@ impl Host {
     pub fn connect() -> Result<Self, Fault> {
         let (io, client, _) = of_environment(Overrides::default())?;
         let label = format!("{} process {}", cairn_sys::host_name(), std::process::id());
-        Ok(Self::new(io, client).labelled(label).until(stop_signal()).warning_with(warn))
+        Ok(Self::new(io, client).labelled(label).until(stop_signal()).warning_with(Some(warn)))
     }
 }

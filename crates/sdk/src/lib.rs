@@ -6,6 +6,7 @@
 //! | write and serve durable workflows and objects | [`workflow`] |
 //! | run actors, supervision trees and applications | [`actor`] |
 //! | call and test a state machine that the members embed | [`executor`] |
+//! | write one `main` for production and for the simulator | [`machine`] |
 //!
 //! The other modules have the types that these take and return. This crate contains no node. The crates `cairn-embed` and
 //! `cairn` export the same types under the same paths. The first adds an embedded node, and the second also the test kits.
@@ -18,10 +19,11 @@ pub mod client;
 #[doc(hidden)]
 pub mod connection;
 pub mod executor;
+pub mod machine;
 pub mod workflow;
 
 #[doc(inline)]
-pub use cairn_model::{error, ids, io, limits, proto, time};
+pub use cairn_model::{error, ids, io, limits, proto, sometimes, time};
 
 /// The real implementations of the [I/O traits](io) that a client needs.
 pub mod os {

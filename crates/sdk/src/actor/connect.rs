@@ -48,19 +48,24 @@ impl SystemBuilder {
     }
 
     #[doc(hidden)]
-    pub async fn connect_with(mut self, overrides: Overrides) -> Result<System, Error> {
+    pub async fn connect_with(self, overrides: Overrides) -> Result<System, Error> {
         self.check()?;
         let (io, client, endpoints) = of_environment(overrides).map_err(invalid)?;
+        let started = self.placed_for(&endpoints).await?.of_program().start(io, client.clone()).await;
+        started.map_err(|error| Error::new(error.kind(), with_advice(&error, &client)))
+    }
+
+    /// Fills in an address at which the nodes of this cluster reach this process, and its task if it is one.
+    pub(crate) async fn placed_for(mut self, endpoints: &[Address]) -> Result<Self, Error> {
         match &self.listen {
-            None => self.listen = Some(own_address(&endpoints).await?),
+            None => self.listen = Some(own_address(endpoints).await?),
             Some(listen) if listen.is_unspecified() && self.advertise.is_none() => {
-                self.advertise = Some(own_address(&endpoints).await?.with_port(0));
+                self.advertise = Some(own_address(endpoints).await?.with_port(0));
             }
             Some(_) => {}
         }
         self.task = std::env::var("CAIRN_TASK_ID").ok().and_then(|id| id.parse().ok()).unwrap_or(0);
-        let started = self.of_program().start(io, client.clone()).await;
-        started.map_err(|error| Error::new(error.kind(), with_advice(&error, &client)))
+        Ok(self)
     }
 
     #[doc(hidden)]

@@ -15,7 +15,11 @@ pub(super) struct Limits {
     pub(super) runs: Option<usize>,
     pub(super) steps: Option<usize>,
     pub(super) steps_of: BTreeMap<String, usize>,
+    pub(super) loses_result: Option<LosesResult>,
 }
+
+/// Decides whether the step with this name runs again, although an attempt has just succeeded. Only the test kit has one.
+pub type LosesResult = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// A run's share of [`Limits::runs`]. Its executing steps hold it together.
 pub(super) type RunSlot = Arc<tokio::sync::Mutex<Weak<OwnedSemaphorePermit>>>;
@@ -32,6 +36,7 @@ pub struct Gate {
     runs: Option<Arc<Semaphore>>,
     steps: Option<Arc<Semaphore>>,
     steps_of: BTreeMap<String, Arc<Semaphore>>,
+    pub(super) loses_result: Option<LosesResult>,
     /// The cluster gives this host's runs to no other before then.
     lease_until: Mutex<Monotonic>,
     renewed: Notify,
@@ -49,7 +54,8 @@ impl Gate {
         let steps_of = limits.steps_of.iter().map(|(name, steps)| (name.clone(), semaphore(*steps))).collect();
         let (lease_until, renewed, is_closed, closed) = Default::default();
         let (runs, steps) = (limits.runs.map(semaphore), limits.steps.map(semaphore));
-        Self { clock, runs, steps, steps_of, lease_until, renewed, is_closed, closed }
+        let loses_result = limits.loses_result.clone();
+        Self { clock, runs, steps, steps_of, loses_result, lease_until, renewed, is_closed, closed }
     }
 
     /// Waits until an attempt may start. Attempts get their permits in the order in which they ask.

@@ -53,6 +53,8 @@ use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+#[doc(hidden)]
+pub use self::gate::LosesResult;
 pub use self::object::{HandlerCall, Object, ObjectType, SharedObject};
 pub use self::run::{Call, Restart, Run, Stop, TaskResult};
 use self::run::{Place, Shared};
@@ -62,7 +64,7 @@ use self::turns::{Ended, Handler, Turns};
 use crate::client::{Client, ClientError};
 
 /// The default of [`Host::grace`]. Cairn's jobs and Docker kill a process 10 s after SIGTERM.
-const GRACE: Duration = Duration::from_secs(8);
+pub(crate) const GRACE: Duration = Duration::from_secs(8);
 
 /// A workflow host: registers handlers with a cluster and executes their runs.
 #[must_use = "a host does nothing until it serves"]
@@ -87,8 +89,13 @@ impl Host {
     }
 
     /// Sets where warnings go while the program has no `tracing` subscriber.
-    pub(crate) fn warning_with(mut self, print: fn(&str)) -> Self {
-        self.options.log = Log(Some(print));
+    pub(crate) fn warning_with(mut self, print: Option<fn(&str)>) -> Self {
+        self.options.log = Log(print);
+        self
+    }
+
+    pub(crate) fn losing_results(mut self, loses_result: Option<LosesResult>) -> Self {
+        self.options.limits.loses_result = loses_result;
         self
     }
 

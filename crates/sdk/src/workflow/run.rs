@@ -509,6 +509,12 @@ impl Waiting {
         self.run.calls().may_execute(self.call)
     }
 
+    /// Whether a test has this step run again after a success.
+    pub(super) fn loses_result(&self) -> bool {
+        let Place::Host(gate, _) = &self.run.place else { return false };
+        gate.loses_result.as_ref().is_some_and(|loses| loses(&self.name))
+    }
+
     /// Whether a test keeps this step from starting.
     pub(super) fn is_held(&self) -> bool {
         let is_held =

@@ -155,6 +155,15 @@ impl<T, E, F, Fut> StepCall<'_, T, E, F, Fut> {
         self.set(if left.is_zero() { Doing::Entering(run.enter()) } else { Doing::Pausing(run.clock.sleep(left)) });
     }
 
+    /// Runs the step again after its effect, as after a lost reply. The last attempt that may fail is repeated under
+    /// its number, as after a lost host.
+    fn repeat(&mut self) {
+        if self.most.is_some_and(|most| self.tries >= most) {
+            self.tries -= 1;
+        }
+        self.set(Doing::Entering(self.waiting.run.enter()));
+    }
+
     /// Records how an attempt has ended, and schedules the next if there is one.
     fn conclude(&mut self, tried: Result<Bytes, Failure>, began: Monotonic) {
         let (run, attempts) = (self.waiting.run.clone(), self.tries);
@@ -223,7 +232,11 @@ impl<T: Serialize, E: Display, F, Fut> StepCall<'_, T, E, F, Fut> {
                     }
                 };
                 let began = *began;
-                self.conclude(tried, began);
+                if tried.is_ok() && self.waiting.loses_result() {
+                    self.repeat();
+                } else {
+                    self.conclude(tried, began);
+                }
             }
         }
         Poll::Ready(())
