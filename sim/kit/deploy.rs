@@ -47,8 +47,7 @@ impl Simulation {
     }
 
     async fn replace(&self, node: &mut SimNode, boot: Arc<Boot>, is_new: bool) -> Result<(), String> {
-        let host = self.0.world.host();
-        self.0.hosts.lock().unwrap().push(host.clone());
+        let host = self.add_host();
         let mut other =
             SimNode { suffix: format!(".{}", host.id), host, boot, running: Arc::default(), ..node.clone() };
         other.start().await.inspect_err(|_| other.kill())?;

@@ -61,9 +61,7 @@ impl Simulation {
         F: Future<Output: Send + 'static> + Send + 'static,
         W: FnOnce(Client) -> F,
     {
-        let host = self.0.world.host();
-        let (io, node) = host.boot();
-        self.0.hosts.lock().unwrap().push(host);
+        let (io, node) = self.add_host().boot();
         let task = node.spawn(work(self.client(io)));
         async { task.await.expect("a client's machine stays up") }
     }

@@ -1,4 +1,5 @@
-//! The test kit: a simulated cluster of three members with a program's executors, and its actors on further nodes.
+//! The first test kit: a simulated cluster of three members with a program's executors, and its actors on further nodes.
+//! For new tests, `cairn::testing::Test` has more faults and checks.
 //!
 //! ```
 //! # use {cairn_sdk::actor::*, cairn_sim::kit as testing};
@@ -19,7 +20,7 @@
 //! });
 //! ```
 //!
-//! It needs the feature `sim` and `--cfg madsim`; `docs/guides/actor-testing.md` has the setup. A run follows from its seed as
+//! It needs the feature `sim` and `--cfg madsim`; `docs/guides/testing.md` has the setup. A run follows from its seed as
 //! long as actors take time from their [`Context`](cairn_sdk::actor::Context) or [`System`], and use no thread, socket or
 //! tokio timer of their own.
 
@@ -137,6 +138,8 @@ struct Shared {
     settings: Mutex<Vec<Configure>>,
     agreement: Arc<Agreement>,
     hosts: Mutex<Vec<Arc<Host>>>,
+    /// The inside of each partition.
+    partitions: Mutex<Vec<BTreeSet<HostId>>>,
     rng: Mutex<RngStream>,
 }
 
@@ -170,7 +173,18 @@ impl Simulation {
         let members: Vec<_> = (0..3).map(|_| world.host()).collect();
         let (hosts, rng) = (Mutex::new(members.clone()), world.rng.stream("test").into());
         let settings = Mutex::new(vec![configure; members.len()]);
-        Self(Arc::new(Shared { world, members, settings, agreement: Arc::default(), hosts, rng }))
+        let (agreement, partitions) = Default::default();
+        Self(Arc::new(Shared { world, members, settings, agreement, hosts, partitions, rng }))
+    }
+
+    /// A new machine, outside all partitions.
+    fn add_host(&self) -> Arc<Host> {
+        let host = self.0.world.host();
+        self.0.hosts.lock().unwrap().push(host.clone());
+        for inside in self.0.partitions.lock().unwrap().iter().flatten() {
+            self.cut_hosts(*inside, host.id);
+        }
+        host
     }
 
     fn client(&self, io: Io) -> Client {
@@ -204,8 +218,7 @@ impl Simulation {
         E: std::fmt::Display,
     {
         let boot = boxed(boot);
-        let (simulation, host) = (self.clone(), self.0.world.host());
-        self.0.hosts.lock().unwrap().push(host.clone());
+        let (simulation, host) = (self.clone(), self.add_host());
         let node = SimNode {
             simulation,
             host,
@@ -218,12 +231,13 @@ impl Simulation {
         node
     }
 
-    /// Cuts these nodes off from all other nodes and from the cluster. They still reach each other.
+    /// Cuts these nodes off from the cluster and from all other machines, also from later ones. They still reach each other.
     pub fn partition(&self, nodes: &[&SimNode]) {
         let inside: BTreeSet<HostId> = nodes.iter().map(|node| node.host.id).collect();
         for other in self.0.hosts.lock().unwrap().iter().filter(|host| !inside.contains(&host.id)) {
             inside.iter().for_each(|host| self.cut_hosts(*host, other.id));
         }
+        self.0.partitions.lock().unwrap().push(inside);
     }
 
     /// Cuts the link between two nodes. Both still reach the cluster, so neither is lost.
@@ -244,6 +258,7 @@ impl Simulation {
 
     /// Ends all partitions, cuts and disturbances.
     pub fn heal(&self) {
+        self.0.partitions.lock().unwrap().clear();
         self.0.world.network.mend();
         self.0.world.network.set_weather(Weather::CALM);
     }
@@ -343,5 +358,34 @@ impl SimNode {
         let system = started.await.expect("the node was killed while it started");
         *self.running.lock().unwrap() = Some((system?, node));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_sdk::actor::{Actor, ActorError, Context};
+
+    use super::*;
+
+    struct Echo;
+
+    impl Actor for Echo {
+        type Message = ();
+        type Reply = ();
+
+        async fn handle(&mut self, (): (), _: &mut Context<Self>) -> Result<(), ActorError> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_partition_also_cuts_off_a_machine_that_starts_later() {
+        simulate([0], |sim| async move {
+            let boot = |system: System| async move { system.spawn("echo", Echo).map(drop) };
+            let far = sim.node("far", boot).await;
+            sim.partition(&[&far]);
+            let late = sim.node("late", boot).await;
+            assert!(late.run(|system| async move { system.actor::<Echo>("echo@far")?.ask(()).await }).await.is_err());
+        });
     }
 }

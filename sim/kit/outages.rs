@@ -29,8 +29,7 @@ impl Simulation {
     }
 
     fn start_worker_until(&self, stop: impl Future<Output = ()> + Send + 'static) -> Arc<Host> {
-        let host = self.0.world.host();
-        self.0.hosts.lock().unwrap().push(host.clone());
+        let host = self.add_host();
         let (io, node) = host.boot();
         let builder = NodeBuilder::new(io, host.address(0)).origin(Origin::Join(vec![self.0.members[0].address(0)]));
         node.spawn(async move {
