@@ -16,7 +16,8 @@
 //! | `control` | the control plane alone, under the oracles of whole nodes |
 //! | [`search`] | which run to make next, given what the earlier ones have reached |
 //! | [`bugs`] | planted bugs, which the oracles must notice |
-//! | [`kit`] | the test kit for users' actors and executors |
+//! | [`testing`] | the test kit, which runs a user's whole program under these faults |
+//! | [`kit`] | the released test kit for actors and executors |
 //!
 //! The program `sim` is in `src/bin/sim`.
 //!
@@ -25,25 +26,46 @@
 #![cfg(feature = "sim")]
 #![allow(clippy::expect_used, clippy::unwrap_used)]
 
+#[cfg(madsim)]
 #[macro_use(sometimes)]
 extern crate cairn_model;
 
+// Without the flag these would have hundreds of errors, which would hide the one below.
+#[cfg(madsim)]
 pub mod bugs;
+#[cfg(madsim)]
 pub mod cluster;
+#[cfg(madsim)]
 mod control;
+#[cfg(madsim)]
 pub mod host;
+#[cfg(madsim)]
 pub mod kit;
+#[cfg(madsim)]
 pub mod load;
+#[cfg(madsim)]
 pub mod model;
+#[cfg(madsim)]
 pub mod oracle;
+#[cfg(madsim)]
 pub mod plan;
+#[cfg(madsim)]
 pub mod record;
+#[cfg(madsim)]
 pub mod released;
+#[cfg(madsim)]
 pub mod run;
+#[cfg(madsim)]
 pub mod search;
+#[cfg(madsim)]
+pub mod testing;
 
 #[cfg(not(madsim))]
 compile_error!(
-    "the feature `sim` needs `--cfg madsim`, which `.cargo/config.toml` sets; the environment variable RUSTFLAGS \
-     replaces it: unset RUSTFLAGS, or add `--cfg madsim` to it"
+    "the feature `sim` of cairn needs the compiler flag `--cfg madsim`. Put these lines into .cargo/config.toml:
+
+    [target.'cfg(all())']
+    rustflags = [\"--cfg\", \"madsim\"]
+
+Cargo ignores `[build] rustflags` beside any `[target]` flags. The variable RUSTFLAGS replaces both: unset it, or add the flag to it."
 );

@@ -19,11 +19,11 @@ pub struct Member {
     pub(crate) sealing_keys: Arc<SimKeys>,
     pub(super) stop: Mutex<Option<(oneshot::Sender<()>, oneshot::Receiver<()>)>>,
     /// Its id in the cluster, once it has one.
-    pub(super) id: Mutex<Option<NodeId>>,
+    pub(crate) id: Mutex<Option<NodeId>>,
     /// Whether the host may boot: false before a late join, or while a fault keeps it off.
-    pub(super) present: AtomicBool,
+    pub(crate) present: AtomicBool,
     /// Whether it has belonged to the cluster before, perhaps with another disk.
-    pub(super) founded: AtomicBool,
+    pub(crate) founded: AtomicBool,
     /// Its disk was corrupted.
     pub(crate) rotten: AtomicBool,
     /// Its disk was corrupted, and it is not yet known whether the node survives that.
@@ -39,7 +39,7 @@ pub struct Member {
     /// It runs on a clone of another member's disk.
     pub(super) misled: AtomicBool,
     /// It runs an older version, which supports formats up to the plan's `old_format`.
-    pub(super) old: AtomicBool,
+    pub(crate) old: AtomicBool,
     /// Whether its host has booted before.
     pub(super) has_booted: AtomicBool,
     /// The in-process channel to the node's latest incarnation.
@@ -70,6 +70,21 @@ impl Member {
             inside,
             backups: Mutex::default(),
         })
+    }
+
+    /// Prepares the graceful stop of a process that is about to start. Returns a future that resolves when the stop is
+    /// asked for, and the sender with which the process reports that it has stopped.
+    pub(crate) fn begin_life(&self) -> (impl Future<Output = ()> + Send + use<>, oneshot::Sender<()>) {
+        let (stop, stopping) = oneshot::channel();
+        let (ended, stopped) = oneshot::channel();
+        *self.stop.lock().unwrap() = Some((stop, stopped));
+        let stopping = async {
+            if stopping.await.is_err() {
+                // No graceful stop can come: the process runs until its host goes down.
+                std::future::pending::<()>().await;
+            }
+        };
+        (stopping, ended)
     }
 
     /// An in-process channel to its node, which survives restarts and address changes.

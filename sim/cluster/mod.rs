@@ -28,7 +28,7 @@ use cairn_state::machine::StateReader;
 use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
 use madsim::time::TimeHandle;
-use tokio::sync::{RwLock, oneshot};
+use tokio::sync::RwLock;
 
 use self::disturbances::{Disturbances, Scope};
 pub use self::member::Member;
@@ -75,6 +75,12 @@ pub struct Condemned {
     pub lost: bool,
 }
 
+/// Starts the processes of a user's test, in place of the simulator's own nodes and their checks.
+pub(crate) trait Boots: Send + Sync {
+    /// Boots the host at `place`, which is off.
+    fn boot(self: Arc<Self>, place: Place);
+}
+
 /// The members, and the operator's client.
 pub struct Cluster {
     /// The plan of the run.
@@ -90,6 +96,7 @@ pub struct Cluster {
     /// The oracles.
     pub watch: Arc<Watch>,
     pub(crate) draws: Draws,
+    pub(crate) boots: OnceLock<Weak<dyn Boots>>,
     pub(crate) disturbances: Disturbances,
     pub(crate) audit: Mutex<Audit>,
     condemned: Mutex<Vec<Condemned>>,
@@ -160,6 +167,7 @@ impl Cluster {
             operator,
             watch,
             draws,
+            boots: OnceLock::new(),
             disturbances: Disturbances::default(),
             audit: Mutex::default(),
             condemned: Mutex::default(),
@@ -230,6 +238,12 @@ impl Cluster {
         if member.host.is_up() || member.is_removed() || absent {
             return;
         }
+        if let Some(boots) = self.boots.get() {
+            if let Some(boots) = boots.upgrade() {
+                boots.boot(place);
+            }
+            return;
+        }
         let misled = member.misled.load(Ordering::Relaxed);
         if !member.doubtful.load(Ordering::Relaxed) && !misled {
             self.watch.on_boot(&member.host);
@@ -249,9 +263,7 @@ impl Cluster {
             (false, true) => Origin::Existing,
             (false, false) => Origin::Join(self.endpoints.clone()),
         };
-        let (stop, stopping) = oneshot::channel();
-        let (ended, stopped) = oneshot::channel();
-        *member.stop.lock().unwrap() = Some((stop, stopped));
+        let (stopping, ended) = member.begin_life();
         let (spawn, watch) = (io.spawn.clone(), self.watch.clone());
         let builder = NodeBuilder::new(io.clone(), address).origin(origin).observer(self.watch.clone());
         let builder = builder.log_kept(self.plan.retention).log_flow(self.plan.flow);
@@ -328,14 +340,10 @@ impl Cluster {
                         };
                         io.spawn.spawn("revisions", Box::pin(node.revisions().for_each(note)))
                     });
-                    let told = async {
-                        if stopping.await.is_err() {
-                            // No graceful stop can come: the node runs until its host goes down.
-                            std::future::pending::<()>().await;
-                        }
-                    };
-                    let removed =
-                        matches!(select(std::pin::pin!(told), std::pin::pin!(node.removed())).await, Either::Right(_));
+                    let removed = matches!(
+                        select(std::pin::pin!(stopping), std::pin::pin!(node.removed())).await,
+                        Either::Right(_)
+                    );
                     if let Some(cluster) = cluster.upgrade().filter(|_| !removed) {
                         node.leave_watchdog(|watchdog| {
                             member.host.start_watchdog(cluster.world.host(), |io| cluster.admit(place, io), watchdog);

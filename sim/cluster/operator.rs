@@ -127,7 +127,7 @@ impl Cluster {
 
     /// Stops a node gracefully; its host stays on. With `exits`, the process then exits and closes its files and
     /// connections.
-    pub(super) async fn stop(&self, place: Place, exits: bool) {
+    pub(crate) async fn stop(&self, place: Place, exits: bool) {
         let Member { stop, host, .. } = &*self.members[place];
         let Some((stop, stopped)) = stop.lock().unwrap().take() else { return };
         let has_stopped = stop.send(()).is_ok() && matches!(timeout(STOP_MAX, stopped).await, Ok(Ok(())));

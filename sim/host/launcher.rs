@@ -37,6 +37,7 @@ use madsim::runtime::NodeHandle;
 use super::blobs::SimBlobs;
 use super::overlay::SimOverlay;
 use super::shim::{AttemptDir, Shim};
+pub(crate) use super::shim::{Process, Programs};
 pub use super::shim::{Program, program};
 use super::volumes::SimVolumes;
 use crate::host::clock::SimClock;
@@ -74,6 +75,8 @@ pub struct SimLauncher {
     pub(super) overlay: Option<Arc<SimOverlay>>,
     /// Only the hosts of sites probe their paths.
     pub(crate) paths: std::sync::OnceLock<Arc<super::paths::SimPaths>>,
+    /// Only the workers of a user's test have these.
+    pub(crate) programs: std::sync::OnceLock<Arc<dyn Programs>>,
     /// While the node is slow, decides which launches stall.
     slow: Mutex<Option<RngStream>>,
     ledger: Arc<Ledger>,
@@ -100,6 +103,7 @@ impl SimLauncher {
             blobs: None,
             overlay: None,
             paths: Default::default(),
+            programs: Default::default(),
             slow,
             ledger,
             trace,
@@ -284,7 +288,7 @@ impl SimLauncher {
             &ledger,
             &Rng::from_seed([0; 32]).child(&format!("backup {token} at {:?}", clock.now())),
         );
-        let mut shim = Shim::new(request, clock.now(), rng);
+        let mut shim = Shim::new(request, self.programs.get().cloned(), clock.now(), rng);
         let mut step = move |now| {
             let mut attempts = attempts.lock().unwrap();
             // The worker kills an attempt that it cannot list, and a later boot may forget it.

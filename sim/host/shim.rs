@@ -13,6 +13,7 @@
 //! | `wrapped` | is started by a shell, which exits at the kill signal; the rest needs [`WRAPPED_EXIT`] |
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_model::io::{Launch, LaunchRequest, Rendered, RngStream, SnapshotOrder};
@@ -38,6 +39,8 @@ const WRAPPED_EXIT: Duration = Duration::from_millis(200);
 const START_FAILS_PERMILLE: u64 = 20;
 /// How many of 1,000 reads of the deadline see half a write.
 const TORN_READS_PERMILLE: u64 = 10;
+/// How often a shim looks whether a [`Process`] has ended.
+const PROCESS_POLL: Duration = Duration::from_millis(50);
 const SIGKILL: i32 = 9;
 pub(super) const SIGTERM: i32 = 15;
 
@@ -76,6 +79,20 @@ pub fn program(command: &[String]) -> Option<Program> {
     }
 }
 
+/// The programs of a user's test, which take precedence over those above.
+pub(crate) trait Programs: Send + Sync {
+    /// Starts the program that an attempt's command names, if there is one.
+    fn start(&self, launch: &Launch) -> Option<Box<dyn Process>>;
+}
+
+/// One of those, while it runs. Dropping it kills it.
+pub(crate) trait Process: Send {
+    /// Its exit status, once it has ended.
+    fn exit_code(&self) -> Option<i32>;
+    /// Asks it to stop.
+    fn terminate(&mut self);
+}
+
 /// The directory of an attempt: all that its worker and its shim share.
 pub(super) struct AttemptDir {
     pub(super) launch: Launch,
@@ -110,6 +127,8 @@ pub(super) struct Shim {
     config: Config,
     supervisor: Supervisor,
     program: Option<Program>,
+    programs: Option<Arc<dyn Programs>>,
+    process: Option<Box<dyn Process>>,
     started: Option<Monotonic>,
     /// Judges how the program is stopped, once it has started.
     signals: Option<Signals>,
@@ -127,7 +146,12 @@ pub(super) struct Shim {
 }
 
 impl Shim {
-    pub(super) fn new(request: LaunchRequest, now: Monotonic, rng: RngStream) -> Self {
+    pub(super) fn new(
+        request: LaunchRequest,
+        programs: Option<Arc<dyn Programs>>,
+        now: Monotonic,
+        rng: RngStream,
+    ) -> Self {
         let launch = &request.launch;
         let config = Config {
             timeout: launch.timeout,
@@ -143,6 +167,8 @@ impl Shim {
             config,
             supervisor,
             program: program(&launch.command),
+            programs,
+            process: None,
             started,
             signals,
             rest_exits,
@@ -181,6 +207,10 @@ impl Shim {
         let mut events = VecDeque::new();
         if let Some(program) = self.program.filter(|_| self.ends_at().is_some_and(|at| now >= at)) {
             events.push_back(Event::Exited(Termination { code: Some(program.code), ..Termination::default() }));
+        }
+        if let Some(code) = self.process.as_ref().and_then(|process| process.exit_code()) {
+            self.process = None;
+            events.push_back(Event::Exited(Termination { code: Some(code), ..Termination::default() }));
         }
         if self.rest_exits.is_some_and(|at| now >= at) {
             events.push_back(Event::Exited(Termination { signal: Some(SIGTERM), ..Termination::default() }));
@@ -223,6 +253,7 @@ impl Shim {
                         events.extend(self.start(now, volumes, ledger));
                         self.signals = self.started.map(|_| Signals::new(&dir.launch, &orders, now));
                     }
+                    Effect::Terminate if let Some(process) = &mut self.process => process.terminate(),
                     Effect::Terminate if self.program.is_some_and(|program| program.is_wrapped) => {
                         self.rest_exits = Some(now + WRAPPED_EXIT);
                         events.push_back(Event::MainExited { was_shim_signalled: false });
@@ -232,7 +263,10 @@ impl Shim {
                     Effect::Reload => self.loaded = dir.files.clone(),
                     Effect::Terminate if self.program.is_some_and(|program| program.is_stubborn) => {}
                     Effect::Terminate => events.push_back(killed(SIGTERM)),
-                    Effect::Kill => events.push_back(killed(SIGKILL)),
+                    Effect::Kill => {
+                        self.process = None;
+                        events.push_back(killed(SIGKILL));
+                    }
                     Effect::Probe => {
                         events.push_back(Event::Probed(self.answers(now, &served).then_some(()).ok_or("sick".into())))
                     }
@@ -288,7 +322,8 @@ impl Shim {
 
     /// When the next step is due.
     pub(super) fn wake_at(&self, now: Monotonic) -> Monotonic {
-        self.ends_at().into_iter().fold(self.supervisor.wake_at(now), Ord::min)
+        let poll = self.process.is_some().then(|| now + PROCESS_POLL);
+        self.ends_at().into_iter().chain(poll).fold(self.supervisor.wake_at(now), Ord::min)
     }
 
     pub(super) fn has_started(&self) -> bool {
@@ -313,6 +348,10 @@ impl Shim {
             return vec![Event::StartFailed { error, is_permanent: true }];
         }
         self.started = Some(now);
+        self.process = self.programs.as_ref().and_then(|programs| programs.start(&self.request.launch));
+        if self.process.is_some() {
+            return vec![Event::Started(None)];
+        }
         let Some(program) = self.program else {
             let exec_error = Some("no such program".into());
             return vec![Event::Started(None), Event::Exited(Termination { exec_error, ..Termination::default() })];
@@ -361,7 +400,7 @@ impl Shim {
     }
 
     fn answers(&self, now: Monotonic, served: &Served<'_>) -> bool {
-        let (Some(program), Some(started)) = (self.program, self.started) else { return false };
+        let (Some(program), Some(started)) = (self.program, self.started) else { return self.process.is_some() };
         let is_ready = now >= started + if program.is_slow { SLOW_START } else { READY_AFTER };
         let hangs = program.hangs && now >= started + program.runs || served.is_hung(self.request.launch.token);
         is_ready && !program.is_sick && !hangs

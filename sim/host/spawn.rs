@@ -1,5 +1,6 @@
 //! Tasks on one host, for one boot of it.
 
+use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -133,7 +134,24 @@ impl<F> Drop for Guarded<F> {
 
 /// Drops a value of a dead host, ignoring panics.
 pub fn drop_quietly<T>(held: T) {
-    let _ = std::panic::catch_unwind(AssertUnwindSafe(|| drop(held)));
+    quietly(|| drop(held));
+}
+
+thread_local! {
+    /// Each run has a thread of its own.
+    static IS_QUIET: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs code of a dead host, ignoring panics.
+fn quietly(body: impl FnOnce()) {
+    let before = IS_QUIET.replace(true);
+    let _ = std::panic::catch_unwind(AssertUnwindSafe(body));
+    IS_QUIET.set(before);
+}
+
+/// Whether a panic at this moment is ignored.
+pub(crate) fn is_quiet() -> bool {
+    IS_QUIET.get()
 }
 
 /// How long simulated blocking work takes: mostly around a fast disk's sync, now and then far longer.
@@ -177,7 +195,7 @@ impl SimSpawn {
             let work = slot.lock().unwrap().take();
             if let Some(mut work) = work {
                 // The host is dead: a panic because its disk failed is not a finding.
-                let _ = std::panic::catch_unwind(AssertUnwindSafe(|| work.run()));
+                quietly(|| work.run());
                 drop_quietly(work);
             }
         }

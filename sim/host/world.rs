@@ -194,6 +194,11 @@ impl World {
         host
     }
 
+    /// All hosts so far.
+    pub(crate) fn hosts(&self) -> Vec<Arc<Host>> {
+        self.hosts.lock().unwrap().clone()
+    }
+
     /// The fail-stops so far.
     pub fn fail_stops(&self) -> Vec<FailStop> {
         self.timed_fail_stops().into_iter().map(|(_, stop)| stop).collect()

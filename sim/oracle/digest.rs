@@ -11,6 +11,8 @@ use cairn_model::proto::etcdserverpb::{HashKvRequest, HashKvResponse};
 use super::{Applied, Disks, Oracle, Violations};
 use crate::oracle::recovery::RECOVERY_MAX;
 
+pub(crate) const EQUAL_DIGESTS: &str = "equal digests";
+
 /// Compares the members' keys as etcd's operators do: with `HashKV`, at the first member's revision.
 ///
 /// # Errors
@@ -46,7 +48,7 @@ impl Digests {
     pub fn compare(&mut self, member: NodeId, index: Index, digest: u64, violations: &Violations) {
         let (first, expected) = *self.applied.entry(index).or_insert((member, digest));
         if expected != digest {
-            violations.add("equal digests", format!("members {first} and {member} have different states at {index}"));
+            violations.add(EQUAL_DIGESTS, format!("members {first} and {member} have different states at {index}"));
         }
     }
 }

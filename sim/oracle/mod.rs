@@ -211,6 +211,17 @@ impl Oracles {
         ])
     }
 
+    /// Creates the oracles of a user's test: the comparison of states, and those whose records the faults read.
+    pub(crate) fn of_test_kit() -> Self {
+        Self(vec![
+            Box::<canonical::Canonical>::default(),
+            Box::<digest::Digests>::default(),
+            Box::<membership::Membership>::default(),
+            Box::<sessions::Sessions>::default(),
+            Box::<formats::Formats>::default(),
+        ])
+    }
+
     /// Creates the oracles that need only the consensus core.
     pub fn of_consensus() -> Self {
         Self(vec![

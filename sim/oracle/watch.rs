@@ -82,7 +82,11 @@ impl Observer for Watch {
 impl Watch {
     /// Creates an observer with fresh oracles.
     pub fn new(trace: Arc<Trace>) -> Arc<Self> {
-        let watched = Watched { oracles: Oracles::all(), statuses: BTreeMap::new(), logs: Logs::default() };
+        Self::with_oracles(trace, Oracles::all())
+    }
+
+    pub(crate) fn with_oracles(trace: Arc<Trace>, oracles: Oracles) -> Arc<Self> {
+        let watched = Watched { oracles, statuses: BTreeMap::new(), logs: Logs::default() };
         Arc::new(Self { trace, inner: Mutex::new(watched), violations: Violations::default() })
     }
 

@@ -30,7 +30,7 @@ pub const CRASH_PATIENCE: Duration = Duration::from_secs(10);
 const STALLED: [Files; 4] = [Files::All, Files::All, Files::State, Files::Log];
 
 /// Draws the network conditions.
-pub(super) fn weather(rng: &mut RngStream) -> Weather {
+pub(crate) fn weather(rng: &mut RngStream) -> Weather {
     if rng.chance(200) { Weather::CALM } else { rough(rng) }
 }
 
@@ -560,12 +560,22 @@ pub(crate) fn is_optional(fault: &Fault) -> bool {
 
 /// Draws one [optional](is_optional) fault, of a server or of a worker.
 pub(crate) fn optional(rng: &mut RngStream, plan: &Plan) -> Fault {
+    suitable(rng, plan, 350, is_optional)
+}
+
+/// Draws a fault that `suits`. So many of a thousand tries are of a worker.
+pub(crate) fn suitable(
+    rng: &mut RngStream,
+    plan: &Plan,
+    workers_permille: u64,
+    suits: impl Fn(&Fault) -> bool,
+) -> Fault {
     loop {
-        let is_of_worker = plan.workers > 0 && rng.chance(350);
+        let is_of_worker = plan.workers > 0 && rng.chance(workers_permille);
         let (kinds, first, nodes) =
             if is_of_worker { (WORKER_KINDS, plan.nodes, plan.workers) } else { (KINDS, 0, plan.nodes) };
         let fault = rng.pick(kinds)(&mut Draw { rng, first: first as u64, nodes: nodes as u64 });
-        if is_optional(&fault) {
+        if suits(&fault) {
             return fault;
         }
     }

@@ -10,7 +10,7 @@
 /** @param {string} id */
 const element = (id) => /** @type {HTMLInputElement} */ (document.getElementById(id));
 
-/** @type {{title: string, verdict: string, plan: string, ends: number, hosts: {host: number, ids: number[]}[],
+/** @type {{title: string, verdict: string, plan: string, names: string[], ends: number, hosts: {host: number, ids: number[]}[],
  *   notes: any[][], clients: [number, number, number, string][]}} */
 const RUN = JSON.parse(element("data").textContent);
 
@@ -298,7 +298,8 @@ function draw() {
   pen.textAlign = "center";
   RUN.hosts.forEach(({ host, ids }, lane) => {
     pen.fillText(`node ${lane}, host ${host}`, middle(lane), 14, laneWidth - 2);
-    pen.fillText(`member ${[...new Set(ids)].join(", ") || "–"}`, middle(lane), 28, laneWidth - 2);
+    const name = RUN.names[lane] ?? `member ${[...new Set(ids)].join(", ") || "–"}`;
+    pen.fillText(name, middle(lane), 28, laneWidth - 2);
   });
   columns.forEach(({ name }, index) => pen.fillText(name.toLowerCase(), left(index) + columnWidth / 2, 20));
   const names = columns.map(({ name }) => name.toLowerCase()).join(", ");

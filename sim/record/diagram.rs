@@ -12,10 +12,16 @@ use crate::run::{Recording, Report};
 
 /// The page of a run; the run must have been recorded.
 pub fn page(report: &Report, recording: &Recording) -> String {
+    page_with(report, recording, &report.plan.to_string(), &[])
+}
+
+/// Like [`page`], with another description of the run, and with a name for each lane.
+pub(crate) fn page_with(report: &Report, recording: &Recording, plan: &str, names: &[String]) -> String {
     let data = json!({
         "title": format!("seed {}", report.seed.0),
         "verdict": report.verdict.to_string(),
-        "plan": report.plan.to_string(),
+        "plan": plan,
+        "names": names,
         "ends": report.elapsed.as_secs_f64(),
         "hosts": recording.hosts.iter().map(|(host, ids)| {
             json!({ "host": host, "ids": ids.iter().map(|id| id.0).collect::<Vec<_>>() })

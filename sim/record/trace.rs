@@ -97,6 +97,8 @@ struct Inner {
     print: bool,
     notes: Vec<(Duration, Note)>,
     last: VecDeque<String>,
+    /// All hashed events, if they are kept.
+    lines: Option<Vec<String>>,
     /// The run has reached its breakpoint.
     is_over: bool,
 }
@@ -111,9 +113,18 @@ impl Default for Trace {
 impl Trace {
     /// An empty trace; with `print`, every event also goes to standard error.
     pub fn new(print: bool, record: bool, stop: Option<Stop>) -> Self {
-        let (notes, last) = Default::default();
-        let inner = Mutex::new(Inner { hash: Xxh3::new(), events: 0, print, notes, last, is_over: false });
+        let (notes, last, lines) = Default::default();
+        let inner = Mutex::new(Inner { hash: Xxh3::new(), events: 0, print, notes, last, lines, is_over: false });
         Self { inner, record, stop, stopped: Notify::new() }
+    }
+
+    /// Keeps the text of each event from now on, to show where two runs differ.
+    pub(crate) fn keep_lines(&self) {
+        self.inner.lock().unwrap().lines = Some(Vec::new());
+    }
+
+    pub(crate) fn take_lines(&self) -> Vec<String> {
+        self.inner.lock().unwrap().lines.take().unwrap_or_default()
     }
 
     /// Adds an event.
@@ -136,6 +147,9 @@ impl Trace {
         if hashed {
             inner.hash.update(&now.as_nanos().to_le_bytes());
             write!(Hashed(&mut inner.hash), "{what}").expect("a hash takes everything");
+            if let Some(lines) = &mut inner.lines {
+                lines.push(format!("{:.6} s: {what}", now.as_secs_f64()));
+            }
         }
         inner.events += 1;
         if self.record && hashed {

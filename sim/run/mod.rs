@@ -208,7 +208,7 @@ impl Run {
 
     /// Works without the runtime, too.
     fn report(&self, verdict: Verdict, record: bool) -> Report {
-        let recording = record.then(|| Box::new(self.recording(&verdict)));
+        let recording = record.then(|| Box::new(self.cluster.recording(&verdict, self.time.elapsed())));
         self.cluster.world.network.set_wiretap(None);
         let watched = self.cluster.watch.state();
         let records = self.history.records();

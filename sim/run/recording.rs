@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use super::{Recording, Run, Verdict};
+use super::{Recording, Verdict};
 use crate::bugs::known;
+use crate::cluster::Cluster;
 use crate::record::trace::{Column, Note};
 
-impl Run {
-    pub(super) fn recording(&self, verdict: &Verdict) -> Recording {
-        let (world, now) = (&self.cluster.world, self.time.elapsed());
-        let hosts = self.cluster.members.iter().enumerate().map(|(place, member)| {
-            let lost = self.cluster.condemned().into_iter().filter(|lost| lost.place == place).map(|lost| lost.id);
+impl Cluster {
+    pub(crate) fn recording(&self, verdict: &Verdict, now: Duration) -> Recording {
+        let world = &self.world;
+        let hosts = self.members.iter().enumerate().map(|(place, member)| {
+            let lost = self.condemned().into_iter().filter(|lost| lost.place == place).map(|lost| lost.id);
             (member.host.id, member.id().into_iter().chain(lost).collect())
         });
         let mut notes = world.trace.take_notes();
@@ -28,7 +29,7 @@ impl Run {
                 add(ended, ended, span(format!("attempt {token} ends on host {}: {}", it.host, it.outcome)));
             }
         }
-        for (at, span) in self.failures(verdict) {
+        for (at, span) in self.failures(verdict, now) {
             add(at, at, span);
         }
         notes.sort_by_key(|(at, _)| *at);
@@ -36,11 +37,10 @@ impl Run {
     }
 
     /// The verdict's failures and the known ones, each with its time.
-    fn failures(&self, verdict: &Verdict) -> Vec<(Duration, String)> {
-        let now = self.time.elapsed();
+    fn failures(&self, verdict: &Verdict, now: Duration) -> Vec<(Duration, String)> {
         let mut failures = Vec::new();
         let mut add = |at, subject: &str, text: String| failures.push((at, Column::Violations.span(subject, text)));
-        for list in [&self.cluster.watch.violations, &self.cluster.world.ledger.violations] {
+        for list in [&self.watch.violations, &self.world.ledger.violations] {
             for violation in list.all() {
                 let at = list.time_of(&violation).unwrap_or(now);
                 if matches!(verdict, Verdict::Safety(all) if all.contains(&violation)) {
@@ -50,7 +50,7 @@ impl Run {
                 }
             }
         }
-        let stops = self.cluster.world.timed_fail_stops();
+        let stops = self.world.timed_fail_stops();
         for (at, stop) in &stops {
             if let Some(known) = known::shown_by("crash", &stop.why) {
                 add(*at, "known failure", format!("{}: host {} stopped: {}", known.name, stop.host, stop.why));
@@ -60,7 +60,7 @@ impl Run {
             Verdict::Passed | Verdict::Safety(_) => {}
             Verdict::Liveness(_) => add(now, "failure", verdict.to_string()),
             Verdict::Crash(_) => {
-                let first = self.cluster.unexcused();
+                let first = self.unexcused();
                 let at = stops.iter().find(|(_, stop)| Some(stop) == first.as_ref()).map_or(now, |(at, _)| *at);
                 add(at, "failure", verdict.to_string());
             }

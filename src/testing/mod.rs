@@ -1,7 +1,7 @@
 //! Clusters for a program's tests.
 //!
 //! [`MemoryCluster`] runs real nodes on the test's tokio runtime, in real time, without sockets or files. With the
-//! feature `sim`, `simulate_with` runs them in virtual time under crashes, power cuts and partitions.
+//! feature `sim`, `Test` runs them and your whole program in virtual time, under faults. `docs/guides/testing.md` teaches it.
 
 mod network;
 
@@ -18,6 +18,8 @@ use cairn_sdk::client::Client;
 pub use cairn_sim::kit::Simulation;
 #[cfg(feature = "sim")]
 pub use cairn_sim::kit::simulate_with;
+#[cfg(feature = "sim")]
+pub use cairn_sim::testing::{Sim, SimMachine, Test};
 
 pub use self::network::MemoryNetwork;
 

@@ -161,6 +161,8 @@ struct State {
     remembered: BTreeMap<HostId, Vec<(HostId, Bytes)>>,
     /// How many faults cut each link.
     cuts: BTreeMap<(HostId, HostId), u32>,
+    /// The hosts that stand for a process on another host, and are cut off with that.
+    machines: BTreeMap<HostId, HostId>,
     weather: Weather,
     /// Per-link overrides of `weather`.
     links: BTreeMap<(HostId, HostId), Weather>,
@@ -250,6 +252,7 @@ impl SimNetwork {
             unanswered: None,
             remembered: BTreeMap::new(),
             cuts: BTreeMap::new(),
+            machines: BTreeMap::new(),
             weather: Weather::CALM,
             links: BTreeMap::new(),
             draws: BTreeMap::new(),
@@ -320,6 +323,11 @@ impl SimNetwork {
         *cuts = if cut { *cuts + 1 } else { cuts.saturating_sub(1) };
         drop(state);
         self.changed.notify_waiters();
+    }
+
+    /// From now on, the cuts of the links of `machine` also hold for `process`.
+    pub(crate) fn share_cuts(&self, process: HostId, machine: HostId) {
+        self.state.lock().unwrap().machines.insert(process, machine);
     }
 
     /// Delays all calls and replies to a host by a time in this range. `None` ends that.
@@ -444,7 +452,9 @@ impl SimNetwork {
     }
 
     fn is_cut(&self, from: HostId, to: HostId) -> bool {
-        self.state.lock().unwrap().cuts.get(&(from, to)).is_some_and(|cuts| *cuts > 0)
+        let state = self.state.lock().unwrap();
+        let machine = |host| state.machines.get(&host).copied().unwrap_or(host);
+        state.cuts.get(&(machine(from), machine(to))).is_some_and(|cuts| *cuts > 0)
     }
 
     /// The next draw of the link, below `bound`. Each link has its own stream, so that traffic on one never shifts another's.

@@ -91,6 +91,18 @@ pub fn shrink(
     shrinker.case
 }
 
+/// Like [`shrink`], but it changes only the faults and the weather, and makes one run at a time: a user's test may share
+/// state between its runs.
+pub(crate) fn shrink_faults(case: Case, shows: &(dyn Fn(&Case) -> bool + Sync), go_on: &dyn Fn(usize) -> bool) -> Case {
+    let mut shrinker = Shrinker { case, shows, seeds: 1, jobs: 1, tried: 0, go_on, progress: &mut |_, _| {} };
+    for seeds in [1, SEEDS[0]] {
+        shrinker.seeds = seeds;
+        shrinker.leave_out_faults();
+        shrinker.attempt_with(|plan| plan.weather = Weather::CALM);
+    }
+    shrinker.case
+}
+
 /// Runs cases in parallel, and returns the first that reproduces the failure.
 fn first<'a>(cases: &'a [Case], shows: &(dyn Fn(&Case) -> bool + Sync)) -> Option<&'a Case> {
     std::thread::scope(|scope| {
