@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::faults::is_supported;
 use super::run::{self, Case, Detail, Failure, Outcome};
-use super::{CASE_VARIABLE, SEED_VARIABLE, Setup, real_now};
+use super::{CASE_VARIABLE, SEED_VARIABLE, Setup, counted, real_now};
 use crate::host::network::Weather;
 use crate::plan::fault::Fault;
 use crate::run::script::{NodesScript, Script};
@@ -22,7 +22,8 @@ const SHRINKING_MAX: Duration = Duration::from_secs(60);
 const CASE_BYTES_MAX: u64 = 1024 * 1024;
 
 const NOT_DETERMINISTIC: &str = "The program or its test depends on something besides the seed. Look for a static, state \
-    outside the test's body, a thread or a file. `select!` without `biased;` and tokio's `watch` need `--cfg tokio_unstable`.";
+    outside the test's body, a thread, a file, or the order of a `HashMap`, which differs in a process's first run. \
+    `select!` without `biased;` and tokio's `watch` need `--cfg tokio_unstable`.";
 
 #[derive(Serialize, Deserialize)]
 struct CaseFile {
@@ -52,7 +53,16 @@ pub(super) fn shrink(setup: &Arc<Setup>, first: Outcome) -> String {
         Case { script, ..case.clone() }
     };
     let whole = shrink::Case { seed, plan: case.script.plan.clone() };
-    let case = with(&shrink_faults(whole, &|shrunk| shows(&with(shrunk)), &|_| began.elapsed() < SHRINKING_MAX));
+    let mut case = with(&shrink_faults(whole, &|shrunk| shows(&with(shrunk)), &|_| began.elapsed() < SHRINKING_MAX));
+    if case.repeats_steps && first.repeated_steps.len() > 1 {
+        for step in &first.repeated_steps {
+            let mut fewer = case.clone();
+            fewer.steps_run_once.push(step.clone());
+            if began.elapsed() < SHRINKING_MAX && shows(&fewer) {
+                case = fewer;
+            }
+        }
+    }
 
     let last = run::run(setup, &case, Detail::Page);
     let failure = last.failure.as_ref().unwrap_or(&failure);
@@ -109,11 +119,13 @@ pub(super) fn load(setup: &Setup, path: &str) -> Result<Option<Case>, String> {
 }
 
 /// The message for two runs of one seed that differ.
-pub(super) fn difference(seed: u64, first: &[String], second: &[String]) -> String {
-    let at = first.iter().zip(second).take_while(|(one, other)| one == other).count();
-    let [one, other] = [first, second].map(|events| events.get(at).map_or("it has ended", String::as_str));
+pub(super) fn difference(seed: u64, first: &Outcome, second: &Outcome) -> String {
+    let at = first.events.iter().zip(&second.events).take_while(|(one, other)| one == other).count();
+    let [one, other] = [first, second].map(|run| run.events.get(at).map_or("it has ended", String::as_str));
     format!(
-        "seed {seed} is not deterministic. Two runs first differ in these events:\n  {one}\n  {other}\n{NOT_DETERMINISTIC}"
+        "seed {seed} is not deterministic. Two runs first differ in these events:\n  {one}\n  {other}\nThe hosts are {}.\n\
+         {NOT_DETERMINISTIC}",
+        first.hosts.join(", ")
     )
 }
 
@@ -122,8 +134,8 @@ fn faults(outcome: &Outcome, before: Option<usize>) -> String {
     let count = outcome.faults.len();
     let mut lines = vec![match before {
         Some(_) if count == 0 => "it needs no injected fault".into(),
-        Some(before) => format!("it needs {count} of its {before} faults"),
-        None => format!("it has {count} faults"),
+        Some(before) => format!("it needs {count} of its {}", counted(before as u64, "fault")),
+        None => format!("it has {}", counted(count as u64, "fault")),
     }];
     lines.extend(outcome.faults.iter().map(|fault| format!("  {fault}")));
     if outcome.case.script.plan.weather != Weather::CALM {

@@ -45,7 +45,7 @@ pub(super) struct Schedule {
     offset: Duration,
     rng: RngStream,
     steps_rng: RngStream,
-    is_injecting: bool,
+    pub(super) is_injecting: bool,
     under_way: Vec<AbortHandle>,
     /// The faults that have begun, and a line for each.
     begun: Vec<(Duration, Fault)>,
@@ -132,7 +132,10 @@ impl Run {
         while !retry_quarantined_runs(&self.cluster.operator).await {
             sleep(Duration::from_millis(100)).await;
         }
-        self.waits.lock().unwrap().faults_end = now();
+        {
+            let waits = &mut *self.waits.lock().unwrap();
+            (waits.faults_end, waits.skipped) = (now(), Duration::ZERO);
+        }
         self.schedule.lock().unwrap().is_injecting = false;
     }
 
@@ -213,7 +216,7 @@ impl Run {
     }
 
     /// The places that have a next version.
-    fn outdated(&self) -> Vec<Place> {
+    pub(super) fn outdated(&self) -> Vec<Place> {
         self.cluster.plan.places().filter(|place| self.cluster.members[*place].old.load(Ordering::Relaxed)).collect()
     }
 
@@ -242,7 +245,8 @@ impl Run {
     /// Whether a step runs again after an attempt that has succeeded.
     pub(super) fn loses_result(&self, step: &str) -> bool {
         let mut schedule = self.schedule.lock().unwrap();
-        let is_lost = schedule.steps_rng.chance(REPEATS_PERMILLE) && schedule.case.repeats_steps;
+        let may_repeat = schedule.case.repeats_steps && !schedule.case.steps_run_once.iter().any(|name| name == step);
+        let is_lost = schedule.steps_rng.chance(REPEATS_PERMILLE) && may_repeat;
         if is_lost {
             schedule.repeated_steps.insert(step.into());
             self.cluster.world.trace.event(format_args!("step {step} runs again after its effect"));

@@ -21,8 +21,9 @@ use crate::host::timer::sleep;
 use crate::host::world::{Down, Host};
 use crate::plan::fault::Place;
 
-/// How long a machine has to itself after its first start.
+/// How long a machine has to itself after its first start, and all have after a skip.
 const STARTUP: Duration = Duration::from_secs(1);
+const SKIP_MAX: Duration = Duration::from_hours(10 * 366 * 24);
 
 /// One run of a [`Test`](super::Test). Clones refer to the same.
 #[derive(Clone)]
@@ -165,13 +166,28 @@ impl Sim {
         SimMachine { run: self.0.clone(), place: members + number }
     }
 
-    /// Lets virtual time pass.
+    /// Lets virtual time pass. All machines work meanwhile, so an hour takes several seconds; see [`Self::skip`].
     pub async fn sleep(&self, span: Duration) {
         {
             let longest = &mut self.0.waits.lock().unwrap().longest_sleep;
             *longest = span.max(*longest);
         }
         sleep(span).await;
+    }
+
+    /// Moves all clocks forward at once, as if every machine had been suspended for `span`. That takes no real time, so it
+    /// suits a run that sleeps for days. Leases and calls that are under way may time out.
+    ///
+    /// # Panics
+    /// If `span` is more than ten years, or [`Self::inject_faults`] is under way.
+    pub async fn skip(&self, span: Duration) {
+        assert!(span <= SKIP_MAX, "a skip of {span:?}: at most {SKIP_MAX:?}");
+        let is_injecting = self.0.schedule.lock().unwrap().is_injecting;
+        assert!(!is_injecting, "skip is called while inject_faults is under way");
+        self.0.waits.lock().unwrap().skipped += span;
+        madsim::time::advance(span);
+        self.0.schedule.lock().unwrap().disturbed_at = Some(now());
+        sleep(STARTUP).await;
     }
 
     /// The virtual time since the run began.

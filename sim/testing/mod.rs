@@ -10,6 +10,7 @@
 //! | `faults` | which faults a case has, and their words |
 //! | `runtime`, `web` | tokio and the program's own network on a simulated host |
 //! | `panics`, `log` | the checks that every test has |
+//! | `watchdog` | the warning for a run that blocks |
 //! | `explain` | shrinking a failure, its message and its files |
 
 mod explain;
@@ -22,6 +23,7 @@ mod run;
 mod runtime;
 #[cfg(test)]
 mod tests;
+mod watchdog;
 mod web;
 
 use std::collections::BTreeSet;
@@ -185,6 +187,10 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|text| !text.is_empty())
 }
 
+fn counted(count: u64, thing: &str) -> String {
+    format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Real time, because no simulation runs on the test's own thread.
 #[allow(clippy::disallowed_methods)]
 fn real_now() -> std::time::Instant {
@@ -199,7 +205,10 @@ impl Setup {
             return explain::repeat(self, &case, &path);
         }
         if let Some(text) = variable(SEED_VARIABLE) {
-            let seed = text.parse().map_err(|_| format!("{SEED_VARIABLE}={text:?} is not a whole number"))?;
+            let seed = text.parse().map_err(|_| format!("{SEED_VARIABLE}={text:?} is no seed, such as 0 or 17"))?;
+            if variable(SEARCH_VARIABLE).is_some() {
+                return Err(format!("both {SEED_VARIABLE} and {SEARCH_VARIABLE} are set; unset one"));
+            }
             return self.run_twice(seed).map(drop);
         }
         let budget = variable(SEARCH_VARIABLE).map(|text| cairn_jobs::units::span(&text)).transpose();
@@ -216,9 +225,9 @@ impl Setup {
             marks.extend(outcome.marks.into_keys());
             cases += 1;
         }
-        eprintln!("{}: {cases} cases passed in {:.1?}", self.name, began.elapsed());
+        eprintln!("{}: {} passed in {:.1?}", self.name, counted(cases, "case"), began.elapsed());
         match self.test.expected_marks.iter().find(|name| !marks.contains(name.as_str())) {
-            Some(name) => Err(format!("none of {cases} cases has reached the mark {name:?}, so they do not test it")),
+            Some(name) => Err(format!("no case has reached the mark {name:?}, so the test does not cover it")),
             None => Ok(()),
         }
     }
@@ -237,11 +246,7 @@ impl Setup {
         if first.events != second.events {
             (first, second) = (second, run()?);
         }
-        if first.events == second.events {
-            Ok(first)
-        } else {
-            Err(explain::difference(seed, &first.events, &second.events))
-        }
+        if first.events == second.events { Ok(first) } else { Err(explain::difference(seed, &first, &second)) }
     }
 
     /// Runs a new seed, or a variation of a case that has reached something rare.

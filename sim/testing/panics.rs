@@ -40,8 +40,13 @@ fn record(panics: &mut Vec<Failure>, panic: &PanicHookInfo<'_>) {
         return;
     }
     let mut text = format!("panic at {place}: {}", message_of(panic.payload()));
-    if text.contains("IO is disabled") || text.contains("spawn a system thread") {
-        text += "\nA simulated machine has no sockets, threads or files of its own. Use `Machine::serve`, `send` and `connect`.";
+    if text.contains("IO is disabled") {
+        text += "\nA simulated machine has no sockets. Use `Machine::serve`, `send` and `connect`.";
+    }
+    // madsim lets the creation of a thread fail, and the standard library asserts that it has not.
+    if place.contains("/sys/thread/") {
+        text +=
+            "\nA simulated machine has no threads, so it cannot use `thread::spawn`, `spawn_blocking` or `tokio::fs`.";
     }
     // A backtrace is slow, so only a repeated case has one.
     if std::env::var_os(super::CASE_VARIABLE).is_some()

@@ -250,7 +250,7 @@ impl Run {
     /// Boots a host with tokio on it.
     fn new_machine(self: &Arc<Self>, host: &Arc<Host>, name: &str, task: Option<&Launch>) -> (Machine, Tokio) {
         let (io, _) = host.boot();
-        let runtime = self.runtimes.start(&io);
+        let runtime = self.runtimes.start(&io, name);
         let io = Io { spawn: Arc::new(runtime.clone()), launcher: None, ..io };
         let address = host.address(0).with_port(0);
         let place_actors = move |mut settings: SystemBuilder| {
@@ -264,6 +264,7 @@ impl Run {
             web: Arc::new(Web { network: io.network.clone(), name: name.into(), runtime: runtime.clone() }),
             io,
             place_actors: Box::new(place_actors),
+            dependents: Default::default(),
             arguments: task.map_or_else(Vec::new, |task| task.command[1..].to_vec()),
             variables: task.map_or_else(BTreeMap::new, |task| task.env.iter().cloned().collect()),
             loses_result: Some(Arc::new(loses_result)),

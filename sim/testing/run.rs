@@ -17,8 +17,9 @@ use super::faults::Schedule;
 use super::log::Log;
 use super::processes::{Main, OnWorker, Processes};
 use super::runtime::Runtimes;
+use super::watchdog::Progress;
 use super::{Setup, Sim, panics};
-use crate::cluster::{Boots, Cluster, wait};
+use crate::cluster::{Boots, Cluster, Member, wait};
 use crate::host::clock::SimClock;
 use crate::host::spawn::Guarded;
 use crate::host::timer::{sleep, timeout};
@@ -49,6 +50,8 @@ pub(super) struct Case {
     /// Its plan counts the machines among the workers. The times of its faults add up over all calls of `inject_faults`.
     pub(super) script: NodesScript,
     pub(super) repeats_steps: bool,
+    /// The exceptions from that, by name.
+    pub(super) steps_run_once: Vec<String>,
     /// Whether the faults and the weather are yet to be drawn, once the test has started its machines.
     #[serde(skip)]
     pub(super) draws_faults: bool,
@@ -64,7 +67,7 @@ impl Case {
     }
 
     pub(super) fn of_script(script: NodesScript) -> Self {
-        Self { script, repeats_steps: true, draws_faults: false }
+        Self { script, repeats_steps: true, steps_run_once: Vec::new(), draws_faults: false }
     }
 }
 
@@ -104,13 +107,15 @@ pub(super) struct Outcome {
     pub(super) marks: Hits,
     pub(super) reach: Reach,
     pub(super) events: Vec<String>,
+    /// The name of each host that the events have by its number.
+    pub(super) hosts: Vec<String>,
     pub(super) page: String,
 }
 
 impl Outcome {
     fn of(case: Case, failure: Option<Failure>) -> Self {
-        let (faults, repeated_steps, late_deploys, marks, reach, events, page) = Default::default();
-        Self { case, failure, faults, repeated_steps, late_deploys, marks, reach, events, page }
+        let (faults, repeated_steps, late_deploys, marks, reach, events, hosts, page) = Default::default();
+        Self { case, failure, faults, repeated_steps, late_deploys, marks, reach, events, hosts, page }
     }
 }
 
@@ -118,6 +123,8 @@ impl Outcome {
 #[derive(Default)]
 pub(super) struct Waits {
     pub(super) faults_end: Duration,
+    /// The time that `Sim::skip` has skipped since the faults.
+    pub(super) skipped: Duration,
     /// Only one sleep counts, because a loop that polls would never hang otherwise.
     pub(super) longest_sleep: Duration,
 }
@@ -146,11 +153,14 @@ pub(super) struct Run {
 
 /// Runs a case on a thread of its own.
 pub(super) fn run(setup: &Arc<Setup>, case: &Case, detail: Detail) -> Outcome {
-    let (seed, setup, own) = (Seed(case.script.seed), setup.clone(), case.clone());
-    let ran = world::on_a_thread(seed, move || {
+    let seed = Seed(case.script.seed);
+    let name = format!("seed {} of {}", seed.0, setup.name);
+    let progress = Arc::new(Progress::default());
+    let (setup, own, runtimes) = (setup.clone(), case.clone(), Runtimes::new(progress.clone()));
+    let body = move || {
         panics::record_on_this_thread();
         let trace = Trace::new(false, detail == Detail::Page, None);
-        let live = async |world| Run::new(setup, world, own, detail).live(detail).await;
+        let live = async |world| Run::new(setup, world, own, detail, runtimes).live(detail).await;
         let ran = reach::record(detail == Detail::Reach, || {
             std::panic::catch_unwind(AssertUnwindSafe(|| world::run_here(seed, trace, live)))
         });
@@ -158,8 +168,8 @@ pub(super) fn run(setup: &Arc<Setup>, case: &Case, detail: Detail) -> Outcome {
             (Ok(outcome), reach) => Ok(Outcome { reach, ..outcome }),
             (Err(panic), _) => Err(panics::take().pop().unwrap_or_else(|| panics::unplaced(&*panic))),
         }
-    });
-    match ran {
+    };
+    match progress.watch(&name, || world::on_a_thread(seed, body)) {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(failure)) => Outcome::of(case.clone(), Some(failure)),
         Err(message) => Outcome::of(case.clone(), Some(Failure::new("crash", message))),
@@ -171,7 +181,7 @@ pub(super) fn now() -> Duration {
 }
 
 impl Run {
-    fn new(setup: Arc<Setup>, world: Arc<World>, case: Case, detail: Detail) -> Arc<Self> {
+    fn new(setup: Arc<Setup>, world: Arc<World>, case: Case, detail: Detail, runtimes: Runtimes) -> Arc<Self> {
         if detail == Detail::Events {
             world.trace.keep_lines();
         }
@@ -191,7 +201,7 @@ impl Run {
         }
         let run = Arc::new(Self {
             log: Arc::new(Log::new(watch)),
-            runtimes: Runtimes::default(),
+            runtimes,
             tester: OnceLock::new(),
             rng: Mutex::new(draws.stream("test")),
             schedule: Mutex::new(Schedule::new(case, &world.rng)),
@@ -254,12 +264,14 @@ impl Run {
             let report = Report { seed: world.seed, elapsed: ended, ..report };
             page = diagram::page_with(&report, recording, &schedule.lines.join("\n"), &names);
         }
+        let legend = |(member, name): (&Arc<Member>, _)| format!("{} {name}", member.host.id);
         Outcome {
             faults: schedule.lines.clone(),
             repeated_steps: Vec::from_iter(schedule.repeated_steps.clone()),
             late_deploys: schedule.late_deploys.clone(),
             marks,
             events,
+            hosts: Vec::from_iter(self.cluster.members.iter().zip(self.processes().names()).map(legend)),
             page,
             ..Outcome::of(schedule.resolved_case(), failure)
         }
@@ -276,6 +288,12 @@ impl Run {
         let body = runtime.enter((self.setup.body)(Sim(self.clone())));
         if let Err(panic) = AssertUnwindSafe(body).catch_unwind().await {
             return self.fail_by_own_panic(&*panic);
+        }
+        if let Some(place) = self.outdated().pop() {
+            let name = self.processes().names().swap_remove(place);
+            let text =
+                format!("the next version of {name} was never deployed: call Sim::inject_faults after giving it");
+            return self.fail(Failure::new("not deployed", text));
         }
         self.waits.lock().unwrap().faults_end = Duration::MAX;
         self.await_failing_machines().await;
@@ -295,8 +313,10 @@ impl Run {
             if let Some(failure) = self.check() {
                 return failure;
             }
-            let Waits { faults_end, longest_sleep } = *self.waits.lock().unwrap();
-            if now().saturating_sub(faults_end).saturating_sub(longest_sleep) > self.setup.test.patience {
+            let Waits { faults_end, skipped, longest_sleep } = *self.waits.lock().unwrap();
+            if now().saturating_sub(faults_end).saturating_sub(skipped).saturating_sub(longest_sleep)
+                > self.setup.test.patience
+            {
                 return self.explain_hang().await;
             }
         }
@@ -339,7 +359,10 @@ impl Run {
     async fn explain_hang(&self) -> Failure {
         const SHOWN: usize = 3;
         let patience = self.setup.test.patience;
-        let mut text = format!("the test hangs: its body has not ended after {patience:?} more; see Test::patience");
+        let mut text = format!(
+            "the test hangs: its body has not ended after {patience:?} more. Look for a loop that retries an error forever. \
+             To wait longer, call Sim::sleep or Sim::skip, or raise Test::patience"
+        );
         let listed = timeout(
             CHECK_PERIOD * 10,
             self.cluster.operator.list_runs(ListRuns { state: RunState::Running.into(), ..ListRuns::default() }),

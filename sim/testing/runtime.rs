@@ -21,7 +21,10 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
+use tracing::Span;
 
+use super::run::now;
+use super::watchdog::Progress;
 use crate::host::timer::sleep;
 
 const TICK: Duration = Duration::from_millis(1);
@@ -31,8 +34,10 @@ const TIMER_PERIOD: u64 = 10;
 const POLLS_MAX: u32 = 10_000;
 
 /// The runtimes of all processes that run.
-#[derive(Default)]
-pub(super) struct Runtimes(Mutex<Vec<Weak<Driven>>>);
+pub(super) struct Runtimes {
+    all: Mutex<Vec<Weak<Driven>>>,
+    progress: Arc<Progress>,
+}
 
 /// A runtime, which lives as long as the task that gives it its turns.
 struct Driven {
@@ -50,13 +55,32 @@ impl Drop for Driven {
 /// A process's runtime, with its host's tasks.
 #[derive(Clone)]
 pub(super) struct Tokio {
-    handle: Handle,
+    process: Arc<Process>,
     spawn: Arc<dyn Spawn>,
 }
 
+struct Process {
+    handle: Handle,
+    name: Arc<str>,
+    span: Span,
+    progress: Arc<Progress>,
+}
+
+impl Process {
+    /// Names the machine to the watchdog, and in the log until the result is dropped.
+    fn begin_turn(&self) -> tracing::span::Entered<'_> {
+        self.progress.machine.lock().unwrap().clone_from(&self.name);
+        self.span.enter()
+    }
+}
+
 impl Runtimes {
+    pub(super) fn new(progress: Arc<Progress>) -> Self {
+        Self { all: Mutex::default(), progress }
+    }
+
     /// Starts a runtime on a host that has just booted.
-    pub(super) fn start(&self, io: &Io) -> Tokio {
+    pub(super) fn start(&self, io: &Io, name: &str) -> Tokio {
         let mut builder = Builder::new_current_thread();
         builder.enable_time().event_interval(POLLS_MAX);
         // Otherwise `select!` and `watch` draw from a counter that all threads share.
@@ -65,10 +89,14 @@ impl Runtimes {
         let runtime = builder.build().expect("a runtime without I/O needs no resources");
         let handle = runtime.handle().clone();
         let driven = Arc::new(Driven { runtime: Some(runtime), handle: handle.clone(), turn: Notify::new() });
-        self.0.lock().unwrap().push(Arc::downgrade(&driven));
+        self.all.lock().unwrap().push(Arc::downgrade(&driven));
+        let span = tracing::error_span!(parent: None, "machine", name);
+        let process = Arc::new(Process { handle, name: name.into(), span, progress: self.progress.clone() });
+        let own = process.clone();
         let turns = async move {
             loop {
                 driven.turn.notified().await;
+                let _turn = own.begin_turn();
                 // The first yield runs the woken tasks and fires the timers. The second runs the tasks of those timers.
                 driven.runtime.as_ref().expect("it is there until it is dropped").block_on(async {
                     yield_now().await;
@@ -77,7 +105,7 @@ impl Runtimes {
             }
         };
         io.spawn.spawn("tokio", turns.boxed()).detach();
-        Tokio { handle, spawn: io.spawn.clone() }
+        Tokio { process, spawn: io.spawn.clone() }
     }
 
     /// Gives the runtimes their turns. It never returns.
@@ -86,7 +114,8 @@ impl Runtimes {
         loop {
             sleep(TICK).await;
             tick += 1;
-            self.0.lock().unwrap().retain(|driven| {
+            *self.progress.elapsed.lock().unwrap() = now();
+            self.all.lock().unwrap().retain(|driven| {
                 let Some(driven) = driven.upgrade() else { return false };
                 if tick.is_multiple_of(TIMER_PERIOD) || driven.handle.metrics().global_queue_depth() > 0 {
                     driven.turn.notify_one();
@@ -100,7 +129,7 @@ impl Runtimes {
 impl Tokio {
     /// Lets a future, or a body of HTTP, use this runtime whenever it is polled.
     pub(super) fn enter<T>(&self, inner: T) -> Entered<T> {
-        Entered { handle: self.handle.clone(), inner: Some(Box::pin(inner)) }
+        Entered { process: self.process.clone(), inner: Some(Box::pin(inner)) }
     }
 }
 
@@ -119,22 +148,23 @@ impl Spawn for Tokio {
 }
 
 pub(super) struct Entered<T> {
-    handle: Handle,
+    process: Arc<Process>,
     inner: Option<Pin<Box<T>>>,
 }
 
 impl<T> Entered<T> {
     fn poll_with<R>(&mut self, poll: impl FnOnce(Pin<&mut T>) -> R) -> R {
         let inner = self.inner.as_mut().expect("it is there until it is dropped").as_mut();
+        let _turn = self.process.begin_turn();
         // Unlike `enter`, this also gives `select!` the runtime's random numbers. It is ready at once, so nothing blocks.
-        self.handle.block_on(async { poll(inner) })
+        self.process.handle.block_on(async { poll(inner) })
     }
 }
 
 impl<T> Drop for Entered<T> {
     fn drop(&mut self) {
         // A destructor may spawn a task.
-        let _entered = self.handle.enter();
+        let _entered = self.process.handle.enter();
         self.inner = None;
     }
 }

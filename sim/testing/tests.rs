@@ -303,7 +303,37 @@ fn a_hang_a_failed_main_and_a_missed_mark_are_explained() {
         machine.upgrade_to(async |_| Err("broken"));
         sim.inject_faults(SECOND).await;
     });
+    fails(small(), "the next version of a was never deployed", async |sim| {
+        let idles = async |machine: Machine| machine.stopping().map(Ok::<_, String>).await;
+        sim.machine("a", idles).await.upgrade_to(idles);
+    });
+    fails(small(), "has no threads", async |_| drop(tokio::task::spawn_blocking(|| {}).await));
     fails(small().expect_mark("sold out"), "the mark \"sold out\"", async |_| {});
+}
+
+#[test]
+fn a_skip_ends_a_sleep_of_days_and_no_longer_one() {
+    const DAY: Duration = Duration::from_hours(24);
+    Test::new().seeds(2).run(async |sim| {
+        let naps = async |run: Run, days: u32| run.sleep(days * DAY).await;
+        sim.machine("a", move |machine| machine.host().workflow("nap", 1, naps).serve()).await;
+        let short = sim.client().workflow("nap").start("short", &29).await.unwrap();
+        sim.client().workflow("nap").start("long", &31).await.unwrap();
+        sim.sleep(SECOND).await;
+        sim.skip(30 * DAY).await;
+        assert_eq!(short.result().await, Ok(()));
+        assert_eq!(sim.client().get_run("nap", "long", 0).await.unwrap().run.unwrap().ended_at_ms, 0);
+    });
+}
+
+#[test]
+fn a_machine_reaches_itself_as_localhost() {
+    small().run(async |sim| {
+        let routes = Router::new().route("/", get(async || "here"));
+        drop(sim.run(async |machine| machine.serve("0.0.0.0:80", routes).await));
+        sim.sleep(SECOND).await;
+        assert_eq!(fetch(&sim, "http://localhost/").await.unwrap(), "here");
+    });
 }
 
 #[test]

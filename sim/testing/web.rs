@@ -21,22 +21,28 @@ pub(super) struct Web {
     pub(super) runtime: Tokio,
 }
 
+impl Web {
+    /// This machine's address with the port of `address`.
+    fn own(&self, address: &Address) -> Address {
+        format!("{}:{}", self.name, address.port()).parse().expect("the name was checked")
+    }
+}
+
 #[async_trait]
 impl Network for Web {
     async fn bind(&self, address: &Address) -> std::io::Result<Box<dyn Listener>> {
-        let own = format!("{}:{}", self.name, address.port()).parse().expect("the name was checked");
-        Ok(Box::new(Server { listener: self.network.bind(&own).await?, runtime: self.runtime.clone() }))
+        Ok(Box::new(Server { listener: self.network.bind(&self.own(address)).await?, runtime: self.runtime.clone() }))
     }
 
     fn connect(&self, address: &Address) -> Channel {
-        self.network.connect(address)
+        if address.is_loopback() { self.network.connect(&self.own(address)) } else { self.network.connect(address) }
     }
 
     fn connect_url(&self, url: &http::Uri, _: bool) -> Channel {
         let port = url.port_u16().unwrap_or(if url.scheme_str() == Some("https") { 443 } else { 80 });
         match format!("{}:{port}", url.host().unwrap_or_default()).parse::<Address>() {
             // As in HTTP/1.1, the server gets the host in a header, and only the rest of the URL.
-            Ok(address) => Channel::new(self.network.connect(&address).map_request(to_origin_form)),
+            Ok(address) => Channel::new(self.connect(&address).map_request(to_origin_form)),
             Err(error) => {
                 let why = error.to_string();
                 Channel::new(service_fn(move |_| std::future::ready(Err(ChannelError::Connect(why.clone().into())))))
