@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use cairn_model::error::Fault;
-use cairn_model::ids::{Index, NodeId};
+use cairn_model::ids::{ClusterId, Index, NodeId};
 use cairn_model::limits::REQUEST_TIMEOUT;
 use cairn_model::proto::v1::cluster_client::ClusterClient;
 use cairn_model::proto::v1::command::Kind;
@@ -117,7 +117,7 @@ impl Server {
         request: ReadExecutorEvents,
     ) -> Result<Answered<ReadExecutorEventsReply>, Status> {
         let ReadExecutorEvents { from, wait_ms, .. } = request;
-        let read = EventsRead { executors: self.reader.executors().clone(), request };
+        let read = EventsRead { executors: self.reader.executors().clone(), cluster: self.identity.cluster, request };
         self.read_while(options, caller, (wait_ms, read), |reply| reply.last + 1 == from).await
     }
 }
@@ -125,6 +125,7 @@ impl Server {
 #[derive(Clone)]
 struct EventsRead {
     executors: Arc<Registry>,
+    cluster: ClusterId,
     request: ReadExecutorEvents,
 }
 
@@ -132,7 +133,8 @@ impl Query for EventsRead {
     type Answer = ReadExecutorEventsReply;
 
     fn answer(&self, head: &Head, rows: &View, rights: Rights<'_>) -> Result<Self::Answer, NoAnswer> {
-        self.executors.read_events(head, rows, &self.request, rights)
+        let reply = self.executors.read_events(head, rows, &self.request, rights)?;
+        Ok(ReadExecutorEventsReply { cluster_id: self.cluster.0, ..reply })
     }
 }
 

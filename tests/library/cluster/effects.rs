@@ -18,6 +18,7 @@ enum Step {
     /// A workflow, an id and an input.
     Start(String, String, u32),
     Divide(f64, f64),
+    Maybe(Option<f64>),
     Reject,
     Panic,
 }
@@ -45,6 +46,7 @@ impl<const VERSION: u32> CommandExecutor for Script<VERSION> {
                 Emit(length) => drop(rows.emit(&"x".repeat(length))?),
                 Start(workflow, id, input) => rows.start_workflow(&workflow, &id, &input)?,
                 Divide(one, other) => rows.put("quotient", &Some(one / other))?,
+                Maybe(_) => {}
                 Reject => return Err(Abort::Reject("no".into())),
                 Panic => assert!(VERSION > 1, "a planted panic"),
             }
@@ -105,6 +107,7 @@ async fn a_command_has_all_its_effects_or_none() {
     for (last, words) in [
         (Reject, "no"),
         (Divide(0.0, 0.0), "the row `quotient` has a NaN or an infinity"),
+        (Maybe(Some(f64::NAN)), "JSON cannot carry the request: it has a NaN"),
         (Emit(1 << 20), "an event has 1048578 bytes as JSON; at most 1048576"),
         (start("add", "", 1), "a run cannot be started: "),
         (start("add", "new", 2), "starts the run add/new with two inputs"),
@@ -143,13 +146,15 @@ async fn a_follower_is_told_of_each_event_that_it_cannot_get() {
     let (first, _) = tokio::join!(numbers.next(), script.propose(vec![Emit(1), Emit(2)]));
     assert!(matches!(first, Err(EventError::Undecodable { number: 1, .. })), "{first:?}");
     assert!(matches!(numbers.next().await, Err(EventError::Undecodable { number: 2, .. })));
-    assert!(matches!(script.events::<String>(4).next().await, Err(EventError::Ahead { wanted: 4, last: 2, .. })));
+    let mut ahead = script.events::<String>(4);
+    assert!(matches!(ahead.next().await, Err(EventError::Ahead { wanted: 4, last: 2, .. })));
 
     // With its quotes and its overhead, each counts as 1 MiB.
     for _ in 0..8 {
         script.propose(vec![Emit((1 << 20) - 66); 8]).await.unwrap();
     }
     assert_eq!(script.last_event().await, Ok(66));
+    assert!(matches!(ahead.next().await, Err(EventError::Ahead { .. })));
     let compacted = script.events::<String>(2).next().await;
     assert!(matches!(compacted, Err(EventError::Compacted { wanted: 2, oldest: 3, .. })), "{compacted:?}");
     assert_eq!(script.events::<String>(3).next().await.map(|event| event.number), Ok(3));

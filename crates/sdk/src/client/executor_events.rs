@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
+use cairn_model::ids::ClusterId;
 use cairn_model::proto::v1::{ReadExecutorEvents, ReadExecutorEventsReply, query_reply, query_request};
 use cairn_model::rules::format::EXECUTOR_EFFECTS;
 use serde::de::DeserializeOwned;
@@ -19,6 +20,10 @@ pub struct Events<T> {
     /// The number of the first event in `page`.
     next: u64,
     page: VecDeque<Bytes>,
+    /// The cluster that has answered first.
+    cluster: Option<ClusterId>,
+    /// An error after which later events would be taken for the missing ones.
+    ended: Option<EventError>,
     value: PhantomData<fn() -> T>,
 }
 
@@ -28,6 +33,8 @@ pub struct Events<T> {
 pub struct Event<T> {
     /// Counts the executor's events from 1, without gaps. To resume in another process, follow from `number + 1`.
     pub number: u64,
+    /// The cluster that has numbered it. A restored cluster has another id, and uses the numbers after its backup again.
+    pub cluster: ClusterId,
     /// What the command has passed to `Rows::emit`.
     pub value: T,
 }
@@ -45,7 +52,11 @@ pub enum EventError {
         /// The number of the oldest event that is kept.
         oldest: u64,
     },
-    /// The cluster lacks events before the next one, as after the restore of a backup. Read the rows again.
+    /// The cluster is not the one of the earlier events, as after the restore of a backup. Read the rows again: all later
+    /// calls fail, too.
+    #[error("the cluster has been replaced or restored from a backup, so its events do not continue the earlier ones")]
+    Restored,
+    /// The cluster lacks events before the first one that was asked for. Read the rows again: all later calls fail, too.
     #[error("event {wanted} was asked for, and the newest is {last}; the cluster may have been restored from a backup")]
     #[non_exhaustive]
     Ahead {
@@ -70,7 +81,15 @@ pub enum EventError {
 
 impl<T: DeserializeOwned> Events<T> {
     pub(super) fn new(client: Client, executor: &'static str, from: u64) -> Self {
-        Self { client, executor, next: from.max(1), page: VecDeque::new(), value: PhantomData }
+        Self {
+            client,
+            executor,
+            next: from.max(1),
+            page: VecDeque::new(),
+            cluster: None,
+            ended: None,
+            value: PhantomData,
+        }
     }
 
     /// Waits for the next event, without a timeout, also while the cluster has no quorum. Cancel safe: dropping the
@@ -79,13 +98,18 @@ impl<T: DeserializeOwned> Events<T> {
     /// # Errors
     /// See [`EventError`].
     pub async fn next(&mut self) -> Result<Event<T>, EventError> {
+        if let Some(error) = &self.ended {
+            return Err(error.clone());
+        }
         let mut wait = long_polls();
         loop {
             let number = self.next;
-            if let Some(json) = self.page.pop_front() {
+            if let Some(cluster) = self.cluster
+                && let Some(json) = self.page.pop_front()
+            {
                 self.next += 1;
                 return match serde_json::from_slice(&json) {
-                    Ok(value) => Ok(Event { number, value }),
+                    Ok(value) => Ok(Event { number, cluster, value }),
                     Err(error) => Err(EventError::Undecodable { number, why: error.to_string() }),
                 };
             }
@@ -103,13 +127,16 @@ impl<T: DeserializeOwned> Events<T> {
         }
     }
 
-    fn check(&self, reply: ReadExecutorEventsReply) -> Result<Vec<Bytes>, EventError> {
+    fn check(&mut self, reply: ReadExecutorEventsReply) -> Result<Vec<Bytes>, EventError> {
         let wanted = self.next;
+        if self.cluster.get_or_insert(ClusterId(reply.cluster_id)).0 != reply.cluster_id {
+            return Err(self.ended.insert(EventError::Restored).clone());
+        }
         if wanted <= reply.last_dropped {
             return Err(EventError::Compacted { wanted, oldest: reply.last_dropped + 1 });
         }
         if wanted > reply.last + 1 {
-            return Err(EventError::Ahead { wanted, last: reply.last });
+            return Err(self.ended.insert(EventError::Ahead { wanted, last: reply.last }).clone());
         }
         // A salvage of a damaged state may have left this one out.
         if wanted <= reply.last && reply.events.is_empty() {

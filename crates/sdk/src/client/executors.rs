@@ -106,15 +106,21 @@ impl<E: CommandExecutor> ExecutorClient<E> {
 
 /// Encodes a command or a query for the executor `E`.
 pub fn encode<E: CommandExecutor, T: Serialize + DeserializeOwned>(request: T) -> Result<ExecutorRequest, ClientError> {
-    // JSON turns a NaN into null, for example. Only here can the caller learn the cause.
+    // Only here can the caller learn why a member could not decode the request.
     let body = serde_json::to_vec(&request).and_then(|body| serde_json::from_slice::<T>(&body).map(|_| body));
     let invalid = |error| ClientError::Invalid(format!("executor {}: JSON cannot carry the request: {error}", E::NAME));
+    // JSON has null in its place, which an `Option` would take for `None`.
+    let is_finite = executor::is_finite(&request);
     let request = ExecutorRequest {
         name: E::NAME.into(),
         version: E::VERSION,
         body: body.map_err(invalid)?.into(),
         must_not_grow: false,
     };
+    if !is_finite {
+        let why = format!("executor {}: JSON cannot carry the request: it has a NaN or an infinity", E::NAME);
+        return Err(ClientError::Invalid(why));
+    }
     executor::check(&request).map_err(|reject| ClientError::Invalid(reject.to_string()))?;
     Ok(request)
 }

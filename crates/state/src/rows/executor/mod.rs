@@ -107,6 +107,7 @@ impl Registry {
                 })
             })?;
         }
-        Ok(ReadExecutorEventsReply { events, last: row.events, last_dropped: row.events_dropped })
+        let (last, last_dropped) = (row.events, row.events_dropped);
+        Ok(ReadExecutorEventsReply { events, last, last_dropped, ..ReadExecutorEventsReply::default() })
     }
 }
