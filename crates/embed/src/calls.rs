@@ -40,7 +40,8 @@ pub(crate) fn on_runtime_of(spawn: Arc<dyn Spawn>, channel: Channel) -> Channel 
             let parts = match head.await {
                 Ok(parts) => parts?,
                 Err(_) if has_begun.await.is_ok() => return Err(ChannelError::Broken(STOPPED.into())),
-                Err(_) => return Err(ChannelError::Connect(STOPPED.into())),
+                // This node never returns, so a client must not retry.
+                Err(_) => return Ok(Status::failed_precondition(STOPPED).into_http()),
             };
             let body = stream::unfold(Some((frames, task)), async |open| {
                 let (mut frames, task) = open?;

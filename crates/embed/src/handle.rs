@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cairn_node::SharedNode;
 use cairn_sdk::actor::{self, System, SystemBuilder};
+use cairn_sdk::dependents::Dependents;
 use cairn_sdk::error::Fault;
 use cairn_sdk::ids::Address;
 use cairn_sdk::io::Io;
@@ -30,6 +31,7 @@ pub struct EmbeddedNode {
     shared: SharedNode,
     /// The I/O of clients, workflows and actors, which run on the program's runtime.
     io: Io,
+    dependents: Dependents,
     stop: oneshot::Sender<()>,
     ready: Shared<oneshot::Receiver<()>>,
     ended: Ended,
@@ -61,7 +63,8 @@ impl EmbeddedNode {
         let Ok(Started { shared, guest, ready }) = started.await else { return Err(ended.failure().await) };
         let io = Io { spawn: Arc::new(guest.on_current_runtime()), ..io };
         let channel = calls::on_runtime_of(Arc::new(guest), shared.channel());
-        Ok(Self { shared: shared.through(io.clone(), channel), io, stop, ready: ready.shared(), ended })
+        let shared = shared.through(io.clone(), channel);
+        Ok(Self { shared, io, dependents: Dependents::default(), stop, ready: ready.shared(), ended })
     }
 
     /// A handle for other tasks and threads. It does not keep the node running.
@@ -69,7 +72,8 @@ impl EmbeddedNode {
         self.shared.clone()
     }
 
-    /// Waits until a quorum has confirmed that this node is up to date. It has no timeout.
+    /// Waits until a quorum has confirmed for the first time that this node is up to date. It has no timeout. For a
+    /// readiness check, call [`SharedNode::is_ready`].
     ///
     /// # Errors
     /// The node has [failed](Self::failed) before that.
@@ -86,42 +90,58 @@ impl EmbeddedNode {
         self.ended.clone().failure().await
     }
 
-    /// Creates a workflow host that calls this node, and runs its handlers on the program's runtime. It handles no signal;
-    /// end it with [`Host::until`] before the node.
+    /// Creates a workflow host that calls this node, and runs its handlers on the program's runtime. It handles no signal,
+    /// and [stops](Self::stop) with the node.
     pub fn host(&self) -> Host {
-        Host::new(self.io.clone(), self.client(REQUEST_TIMEOUT))
+        Host::new(self.io.clone(), self.client(REQUEST_TIMEOUT)).among(self.dependents.clone())
     }
 
-    /// Starts an actor node on the program's runtime, which listens on a free port beside this node. It handles no signal;
-    /// [shut it down](System::shutdown) before the node.
+    /// Starts an actor node on the program's runtime, which listens on a free port beside this node. It first
+    /// [waits for a quorum](Self::wait_ready). It handles no signal, and [stops](Self::stop) with the node.
     ///
     /// # Errors
     /// See [`SystemBuilder::start`].
     pub async fn actors(&self, mut settings: SystemBuilder) -> Result<System, actor::Error> {
+        // If the node has failed, the start says so.
+        let _ = self.ready.clone().await;
         self.place_beside(&mut settings);
-        settings.start(self.io.clone(), self.client(REQUEST_TIMEOUT)).await
+        let system = settings.start(self.io.clone(), self.client(REQUEST_TIMEOUT)).await?;
+        self.dependents.add_system(&system);
+        Ok(system)
     }
 
     /// Creates a [`Machine`] whose client calls this node, for a program that also runs in the simulator. It handles no
-    /// signal; give it one with [`Machine::until`], and let its work end before the node.
+    /// signal; give it one with [`Machine::until`]. Its hosts and actor nodes [stop](Self::stop) with the node.
     ///
     /// # Errors
     /// The operating system has no randomness.
     pub fn machine(&self) -> Result<Machine, Fault> {
-        let shared = self.shared();
+        let (shared, ready) = (self.shared(), self.ready.clone());
         let place_actors = move |mut settings| {
             shared.place_beside(&mut settings);
-            std::future::ready(Ok(settings)).boxed()
+            ready.clone().map(|_| Ok(settings)).boxed()
         };
-        Machine::of_process(self.io.clone(), self.client(REQUEST_TIMEOUT), Box::new(place_actors))
+        Machine::of_process(
+            self.io.clone(),
+            self.client(REQUEST_TIMEOUT),
+            Box::new(place_actors),
+            self.dependents.clone(),
+        )
     }
 
-    /// Transfers leadership, finishes the calls in progress, and stops the node. When this returns, its port and its data
-    /// directory are free, also if its clients are still held. Its threads have ended, or are closing the last connections.
+    /// Stops the node gracefully:
+    ///
+    /// 1. Its workflow hosts finish their steps, within their [grace](Host::grace), and hand their runs over.
+    /// 2. Its actor nodes [shut down](System::shutdown).
+    /// 3. It transfers leadership, and finishes the calls in progress.
+    ///
+    /// When this returns, its port and its data directory are free, also if its clients are still held. Their calls then
+    /// fail at once. Its threads have ended, or are closing the last connections.
     ///
     /// # Errors
     /// The node had [failed](Self::failed).
     pub async fn stop(self) -> Result<(), Fault> {
+        self.dependents.stop(&self.io).await;
         drop(self.stop);
         self.ended.result().await
     }

@@ -4,14 +4,20 @@
 
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_embed::client::ClientError;
+use cairn_embed::actor::System;
+use cairn_embed::client::{Client, ClientError};
+use cairn_embed::executor::{Abort, CommandExecutor, EventError, Rows};
 use cairn_embed::ids::{Address, Incarnation, NodeId};
 use cairn_embed::node::{EmbeddedBuilder, EmbeddedNode, NodeBuilder, Status};
 use cairn_embed::proto::etcdserverpb::WatchCreateRequest;
+use cairn_embed::workflow::Run;
 use cairn_sys::disk::{DataDir, is_in_use};
+use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
+use tokio::sync::Barrier;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -46,10 +52,46 @@ async fn stop_frees_the_directory_and_the_port_although_a_watch_is_held() {
 
     node.stop().await.unwrap();
     assert!(!is_in_use(dir.path()) && TcpStream::connect(address).is_err());
-    let late = client.with_timeout(Duration::from_millis(100)).put("key", "late", None).await;
-    assert!(late.is_err() && !matches!(late, Err(ClientError::Unknown(_))), "{late:?}");
+    assert_eq!(client.put("key", "late", None).await.unwrap_err(), ClientError::Invalid("the node has stopped".into()));
+    assert!(client.workflow("any").run("1").result::<()>().await.is_err());
     let node = alone(dir.path()).start().await.unwrap();
     assert_eq!(node.client(TIMEOUT).get("key").await.unwrap().unwrap().value, "value");
+    node.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn stop_lets_a_step_finish_and_shuts_the_actors_down() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = alone(dir.path()).start().await.unwrap();
+    let actors = node.actors(System::builder("a")).await.unwrap();
+    let (shared, meeting) = (node.shared(), Arc::new(Barrier::new(2)));
+    let of_step = meeting.clone();
+    let work = move |run: Run, (): ()| {
+        let meeting = of_step.clone();
+        async move {
+            let step = async || {
+                meeting.wait().await;
+                meeting.wait().await;
+                Ok::<_, String>(7)
+            };
+            run.step("work", |_| step()).await
+        }
+    };
+    let serving = tokio::spawn(node.host().workflow("work", 1, work).serve());
+    while node.client(TIMEOUT).workflow("work").start("1", &()).await.is_err() {}
+    meeting.wait().await;
+
+    let mut stopping = Box::pin(node.stop());
+    assert!((&mut stopping).now_or_never().is_none());
+    shared.client(TIMEOUT).put("key", "the node still serves", None).await.unwrap();
+    assert!(shared.is_ready());
+    meeting.wait().await;
+    stopping.await.unwrap();
+    assert!(serving.await.unwrap().is_ok() && actors.is_stopping() && !shared.is_ready());
+
+    let node = alone(dir.path()).start().await.unwrap();
+    let journal = node.client(TIMEOUT).get_run("work", "1", 0).await.unwrap().entries;
+    assert!(journal.iter().any(|entry| entry.value == "7"), "{journal:?}");
     node.stop().await.unwrap();
 }
 
@@ -59,7 +101,7 @@ async fn the_node_of_a_plain_builder_frees_its_directory_too() {
     let mut watches = Vec::new();
     for _ in 0..3 {
         let mut io = cairn_sys::client_io(None).unwrap();
-        io.disk = std::sync::Arc::new(DataDir::open(dir.path()).unwrap());
+        io.disk = Arc::new(DataDir::open(dir.path()).unwrap());
         let builder = NodeBuilder::new(io, "127.0.0.1:0".parse().unwrap()).origin(cairn_node::Origin::Bootstrap);
         let node = builder.start().await.unwrap();
         let mut watch = node.client(TIMEOUT).watch(watch_of("key"));
@@ -80,13 +122,13 @@ async fn a_failure_ends_the_node_and_not_the_program() {
     }
 
     let dir = tempfile::tempdir().unwrap();
-    let builder = alone(dir.path()).configure(|node| node.observer(std::sync::Arc::new(Panics)));
+    let builder = alone(dir.path()).configure(|node| node.observer(Arc::new(Panics)));
     let fault = match builder.start().await {
         Ok(node) => {
             let fault = node.failed().await;
             assert!(TcpStream::connect(node.address().to_string()).is_err());
             assert!(node.client(Duration::from_millis(100)).get("key").await.is_err());
-            assert!(node.stop().await.is_err());
+            assert!(!node.is_ready() && node.stop().await.is_err());
             fault
         }
         Err(fault) => fault,
@@ -102,7 +144,7 @@ async fn a_node_serves_while_the_programs_runtime_is_blocked() {
     let address = node.address().clone();
     let remote = std::thread::spawn(move || {
         cairn_sys::runtime().unwrap().block_on(async {
-            let client = cairn_embed::client::Client::new(cairn_sys::client_io(None).unwrap(), &[address], TIMEOUT);
+            let client = Client::new(cairn_sys::client_io(None).unwrap(), &[address], TIMEOUT);
             client.put("key", "value", None).await
         })
     });
@@ -129,6 +171,45 @@ async fn a_wiped_founder_replaces_itself_and_a_removed_node_is_told() {
     nodes[0].client(TIMEOUT).remove_member(NodeId(4)).await.unwrap();
     assert!(wiped.failed().await.to_string().contains("member 4 was removed"));
     try_join_all(nodes.into_iter().map(EmbeddedNode::stop)).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_follower_of_events_does_not_continue_in_another_cluster() {
+    struct Emits;
+    impl CommandExecutor for Emits {
+        const NAME: &'static str = "emits";
+        const VERSION: u32 = 1;
+        type Command = u32;
+        type Reply = ();
+        type Query = ();
+        type Answer = ();
+        type Error = ();
+
+        fn apply(&self, rows: &mut Rows, count: u32) -> Result<(), Abort<()>> {
+            (0..count).try_for_each(|_| rows.emit(&()).map(drop))?;
+            Ok(())
+        }
+
+        fn query(&self, _: &Rows, (): ()) -> Result<(), Abort<()>> {
+            Ok(())
+        }
+    }
+
+    let (dir, address) = (tempfile::tempdir().unwrap(), &addresses(3)[..1]);
+    let start = async |name, events| {
+        let node = EmbeddedNode::builder(dir.path().join(name), address[0].clone()).executor(Emits);
+        let node = node.start().await.unwrap();
+        node.client(TIMEOUT).executor::<Emits>().propose(events).await.unwrap();
+        node
+    };
+    let mut events =
+        Client::new(cairn_sys::client_io(None).unwrap(), address, TIMEOUT).executor::<Emits>().events::<()>(1);
+    let first = start("first", 1).await;
+    assert_eq!(events.next().await.unwrap().cluster, first.identity().cluster);
+    first.stop().await.unwrap();
+    let second = start("second", 3).await;
+    assert_eq!([events.next().await, events.next().await], [Err(EventError::Restored), Err(EventError::Restored)]);
+    second.stop().await.unwrap();
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ use futures_util::future::{Either, select};
 use futures_util::stream::{self, BoxStream};
 use tower::service_fn;
 
+use crate::api::Health;
 use crate::{Identity, Life, Membership, Node, Status};
 
 /// The leader as one member knows it.
@@ -38,6 +39,7 @@ pub struct SharedNode {
     address: Address,
     advertised: Address,
     channel: Channel,
+    health: Health,
     /// Empty on a worker-only node.
     server: Weak<Server>,
 }
@@ -63,6 +65,7 @@ impl Node {
             address: self.address.clone(),
             advertised: self.advertised.clone(),
             channel,
+            health: self.health.clone(),
             server: match &self.life {
                 Life::Member { server, .. } => Arc::downgrade(server),
                 Life::Worker(_) => Weak::new(),
@@ -107,6 +110,13 @@ impl SharedNode {
         let server = self.server.upgrade()?;
         let has_stopped = server.raft.ended().now_or_never().is_some();
         (!has_stopped).then(|| server.raft.status())
+    }
+
+    /// Whether the node is a member that can serve now, as its health service reports it. That is false while it is cut off, lags far behind
+    /// or has a full disk, and once it stops.
+    pub fn is_ready(&self) -> bool {
+        // A node that has failed has had no chance to change its health.
+        self.health.is_serving() && self.status().is_some()
     }
 
     /// See [`Node::client`].

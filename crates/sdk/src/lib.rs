@@ -18,6 +18,8 @@ pub mod actor;
 pub mod client;
 #[doc(hidden)]
 pub mod connection;
+#[doc(hidden)]
+pub mod dependents;
 pub mod executor;
 pub mod machine;
 pub mod workflow;

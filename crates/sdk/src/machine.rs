@@ -41,6 +41,7 @@ use tower::ServiceExt as _;
 use crate::actor::{self, System, SystemBuilder};
 use crate::client::Client;
 use crate::connection::{Overrides, of_environment, warn};
+use crate::dependents::Dependents;
 use crate::workflow::{GRACE, Host, LosesResult};
 
 /// The largest body of a response that [`Machine::send`] reads.
@@ -71,6 +72,7 @@ pub struct Parts {
     /// The network of the program's own services, without the cluster's token and certificates.
     pub web: Arc<dyn Network>,
     pub place_actors: PlaceActors,
+    pub dependents: Dependents,
     pub arguments: Vec<String>,
     pub variables: BTreeMap<String, String>,
     pub loses_result: Option<LosesResult>,
@@ -96,17 +98,23 @@ impl Machine {
             let endpoints = endpoints.clone();
             async move { settings.placed_for(&endpoints).await }.boxed()
         };
-        Self::of_process(io, client, Box::new(place_actors))
+        Self::of_process(io, client, Box::new(place_actors), Dependents::default())
     }
 
     #[doc(hidden)]
-    pub fn of_process(io: Io, client: Client, place_actors: PlaceActors) -> Result<Self, Fault> {
+    pub fn of_process(
+        io: Io,
+        client: Client,
+        place_actors: PlaceActors,
+        dependents: Dependents,
+    ) -> Result<Self, Fault> {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let parts = Parts {
             io,
             client,
             web: cairn_sys::client_io(None)?.network,
             place_actors,
+            dependents,
             arguments: std::env::args_os().skip(1).map(text).collect(),
             variables: std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect(),
             loses_result: None,
@@ -152,9 +160,9 @@ impl Machine {
 
     /// A workflow host, which hands its runs over when the machine stops.
     pub fn host(&self) -> Host {
-        let Parts { io, loses_result, print, .. } = &self.inner.parts;
+        let Parts { io, loses_result, print, dependents, .. } = &self.inner.parts;
         let host = Host::new(io.clone(), self.client()).labelled(self.name()).until(self.stopping());
-        host.losing_results(loses_result.clone()).warning_with(*print)
+        host.losing_results(loses_result.clone()).warning_with(*print).among(dependents.clone())
     }
 
     /// Starts an actor node, as in `machine.actors(System::builder(machine.name()))`. Unless its settings have a stop
@@ -164,13 +172,16 @@ impl Machine {
     /// See [`SystemBuilder::start`].
     pub async fn actors(&self, mut settings: SystemBuilder) -> Result<System, actor::Error> {
         settings.stop.get_or_insert_with(|| self.stopping().boxed());
-        let Parts { io, place_actors, print, .. } = &self.inner.parts;
+        let Parts { io, place_actors, print, dependents, .. } = &self.inner.parts;
         settings.print = *print;
-        place_actors(settings).await?.start(io.clone(), self.client()).await
+        let system = place_actors(settings).await?.start(io.clone(), self.client()).await?;
+        dependents.add_system(&system);
+        Ok(system)
     }
 
     /// Serves an axum router or tonic's routes in HTTP/1.1 and HTTP/2, without TLS, until the machine stops. The
-    /// requests under way then have eight seconds to end. In the simulator only the port of `address` counts, and others call the machine by its name.
+    /// requests under way then have eight seconds to end. In the simulator only the port of `address` counts, and others
+    /// call the machine by its name.
     ///
     /// # Errors
     /// The address is not `HOST:PORT`, or it cannot be bound.

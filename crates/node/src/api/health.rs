@@ -36,6 +36,11 @@ impl Health {
         self.change(|state| state.ended = true);
     }
 
+    /// Whether a check would be answered with `SERVING`.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.status() == ServingStatus::Serving
+    }
+
     /// Whether the node is shutting down.
     pub(crate) fn has_ended(&self) -> bool {
         self.0.state.lock().expect("no code panics while it holds two flags").ended

@@ -102,6 +102,10 @@ impl System {
         self.0.begin_shutdown(None);
     }
 
+    pub(crate) fn is_halted(&self) -> bool {
+        self.0.is_halted()
+    }
+
     #[doc(hidden)]
     pub fn is_stopping(&self) -> bool {
         self.0.is_stopping()

@@ -49,7 +49,8 @@ use cairn_model::proto::v1::{self, RunEntry, run_entry};
 use cairn_model::rules::workflow::FORCED;
 use cairn_model::time::Monotonic;
 use cairn_model::time::WallTime;
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, select};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -62,6 +63,7 @@ use self::serve::{Log, Options};
 pub use self::step::{Step, StepCall};
 use self::turns::{Ended, Handler, Turns};
 use crate::client::{Client, ClientError};
+use crate::dependents::Dependents;
 
 /// The default of [`Host::grace`]. Cairn's jobs and Docker kill a process 10 s after SIGTERM.
 pub(crate) const GRACE: Duration = Duration::from_secs(8);
@@ -71,6 +73,7 @@ pub(crate) const GRACE: Duration = Duration::from_secs(8);
 pub struct Host {
     options: Options,
     stop: BoxFuture<'static, ()>,
+    dependents: Dependents,
 }
 
 impl Host {
@@ -79,13 +82,19 @@ impl Host {
     pub fn new(io: Io, client: Client) -> Self {
         let (label, handlers, objects, limits, log) = Default::default();
         let options = Options { io, client, label, handlers, objects, limits, grace: GRACE, log };
-        Self { options, stop: Box::pin(std::future::pending()) }
+        Self { options, stop: Box::pin(std::future::pending()), dependents: Dependents::default() }
     }
 
     /// Sets the label under which this workflow host is shown to operators.
     pub fn labelled(mut self, label: impl Into<String>) -> Self {
         self.options.label = label.into();
         self
+    }
+
+    /// Lets the host also stop before an embedded node.
+    #[doc(hidden)]
+    pub fn among(self, dependents: Dependents) -> Self {
+        Self { dependents, ..self }
     }
 
     /// Sets where warnings go while the program has no `tracing` subscriber.
@@ -166,7 +175,11 @@ impl Host {
 
     /// An `async fn` is compiled in each crate that polls it. The box keeps the host's code in this crate.
     fn serve_boxed(self) -> BoxFuture<'static, Result<(), ClientError>> {
-        Box::pin(serve::serve(self.options, self.stop))
+        Box::pin(async move {
+            let Self { options, stop, dependents } = self;
+            let (node_stops, _guard) = dependents.add_host(options.grace);
+            serve::serve(options, select(stop, node_stops).map(drop)).await
+        })
     }
 
     fn check(&self) -> Result<(), String> {
