@@ -56,10 +56,14 @@ impl Server {
                 Ok(index)
             }
             Ok(Err(error)) => Err(Status::new(code_of(error), error.to_string())),
-            Err(_) => Err(Status::unavailable(format!(
-                "{NO_MAJORITY} of the members confirmed the read in time; see: cairn cluster status. Only \
-                 serializable reads of keys and backups need none"
-            ))),
+            Err(_) => {
+                let follows = self.raft.status().leader.is_some_and(|leader| leader != self.identity.id);
+                let or_behind = if follows { ", or this member is behind, as with a full disk" } else { "" };
+                Err(Status::unavailable(format!(
+                    "{NO_MAJORITY} of the members confirmed the read in time{or_behind}; see: cairn cluster status. \
+                     Only serializable reads of keys and backups need no majority"
+                )))
+            }
         }
     }
 
