@@ -144,7 +144,12 @@ thread_local! {
 
 /// Runs code of a dead host, ignoring panics.
 fn quietly(body: impl FnOnce()) {
-    let before = IS_QUIET.replace(true);
+    catching(true, body);
+}
+
+/// Runs code whose panic ends nothing. Unless `is_quiet`, the test kit's panic hook still records that.
+pub(crate) fn catching(is_quiet: bool, body: impl FnOnce()) {
+    let before = IS_QUIET.replace(is_quiet);
     let _ = std::panic::catch_unwind(AssertUnwindSafe(body));
     IS_QUIET.set(before);
 }

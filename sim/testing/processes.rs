@@ -250,7 +250,7 @@ impl Run {
     /// Boots a host with tokio on it.
     fn new_machine(self: &Arc<Self>, host: &Arc<Host>, name: &str, task: Option<&Launch>) -> (Machine, Tokio) {
         let (io, _) = host.boot();
-        let runtime = self.runtimes.start(&io, name);
+        let runtime = self.runtimes.start(host, &io, name);
         let io = Io { spawn: Arc::new(runtime.clone()), launcher: None, ..io };
         let address = host.address(0).with_port(0);
         let place_actors = move |mut settings: SystemBuilder| {

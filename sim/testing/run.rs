@@ -49,6 +49,8 @@ const FORMING_MAX: Duration = Duration::from_secs(60);
 pub(super) struct Case {
     /// Its plan counts the machines among the workers. The times of its faults add up over all calls of `inject_faults`.
     pub(super) script: NodesScript,
+    /// The seed that the user knows it by. Shrinking may give the script another.
+    pub(super) first_seed: u64,
     pub(super) repeats_steps: bool,
     /// The exceptions from that, by name.
     pub(super) steps_run_once: Vec<String>,
@@ -67,7 +69,7 @@ impl Case {
     }
 
     pub(super) fn of_script(script: NodesScript) -> Self {
-        Self { script, repeats_steps: true, steps_run_once: Vec::new(), draws_faults: false }
+        Self { first_seed: script.seed, script, repeats_steps: true, steps_run_once: Vec::new(), draws_faults: false }
     }
 }
 
@@ -154,7 +156,7 @@ pub(super) struct Run {
 /// Runs a case on a thread of its own.
 pub(super) fn run(setup: &Arc<Setup>, case: &Case, detail: Detail) -> Outcome {
     let seed = Seed(case.script.seed);
-    let name = format!("seed {} of {}", seed.0, setup.name);
+    let name = format!("seed {} of {}", case.first_seed, setup.name);
     let progress = Arc::new(Progress::default());
     let (setup, own, runtimes) = (setup.clone(), case.clone(), Runtimes::new(progress.clone()));
     let body = move || {
@@ -261,7 +263,7 @@ impl Run {
                 recording.notes.extend([true, false].map(|begins| (ended, Note::Span(span.clone(), begins))));
             }
             let report = Report::empty(schedule.case.script.plan.clone(), verdict(&failure));
-            let report = Report { seed: world.seed, elapsed: ended, ..report };
+            let report = Report { seed: Seed(schedule.case.first_seed), elapsed: ended, ..report };
             page = diagram::page_with(&report, recording, &schedule.lines.join("\n"), &names);
         }
         let legend = |(member, name): (&Arc<Member>, _)| format!("{} {name}", member.host.id);

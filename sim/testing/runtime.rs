@@ -25,7 +25,9 @@ use tracing::Span;
 
 use super::run::now;
 use super::watchdog::Progress;
+use crate::host::spawn::catching;
 use crate::host::timer::sleep;
+use crate::host::world::Host;
 
 const TICK: Duration = Duration::from_millis(1);
 /// tokio's timers are late by up to this many ticks.
@@ -64,9 +66,15 @@ struct Process {
     name: Arc<str>,
     span: Span,
     progress: Arc<Progress>,
+    host: Weak<Host>,
+    booted_at: Option<Duration>,
 }
 
 impl Process {
+    fn is_alive(&self) -> bool {
+        self.host.upgrade().is_some_and(|host| host.up_since() == self.booted_at)
+    }
+
     /// Names the machine to the watchdog, and in the log until the result is dropped.
     fn begin_turn(&self) -> tracing::span::Entered<'_> {
         self.progress.machine.lock().unwrap().clone_from(&self.name);
@@ -80,7 +88,7 @@ impl Runtimes {
     }
 
     /// Starts a runtime on a host that has just booted.
-    pub(super) fn start(&self, io: &Io, name: &str) -> Tokio {
+    pub(super) fn start(&self, host: &Arc<Host>, io: &Io, name: &str) -> Tokio {
         let mut builder = Builder::new_current_thread();
         builder.enable_time().event_interval(POLLS_MAX);
         // Otherwise `select!` and `watch` draw from a counter that all threads share.
@@ -91,7 +99,14 @@ impl Runtimes {
         let driven = Arc::new(Driven { runtime: Some(runtime), handle: handle.clone(), turn: Notify::new() });
         self.all.lock().unwrap().push(Arc::downgrade(&driven));
         let span = tracing::error_span!(parent: None, "machine", name);
-        let process = Arc::new(Process { handle, name: name.into(), span, progress: self.progress.clone() });
+        let process = Arc::new(Process {
+            handle,
+            name: name.into(),
+            span,
+            progress: self.progress.clone(),
+            host: Arc::downgrade(host),
+            booted_at: host.up_since(),
+        });
         let own = process.clone();
         let turns = async move {
             loop {
@@ -165,7 +180,8 @@ impl<T> Drop for Entered<T> {
     fn drop(&mut self) {
         // A destructor may spawn a task.
         let _entered = self.process.handle.enter();
-        self.inner = None;
+        // A real process that is killed runs no destructors, so their panics do not count then.
+        catching(!self.process.is_alive(), || self.inner = None);
     }
 }
 

@@ -10,7 +10,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use axum::Router;
 use axum::routing::get;
 use cairn_model::executor::{Abort, CommandExecutor, Rows};
-use cairn_model::proto::v1::{SubmitWith, TaskSpec};
+use cairn_model::proto::v1::change_run::Change;
+use cairn_model::proto::v1::{CancelRun, SubmitWith, TaskSpec};
 use cairn_sdk::actor::{Actor, ActorError, Context, System};
 use cairn_sdk::machine::Machine;
 use cairn_sdk::workflow::{Run, Stop};
@@ -219,6 +220,33 @@ fn a_panic_anywhere_fails_the_seed_unless_it_is_allowed() {
         small().allow_panic("held twice").run(body);
     }
     fails(small().allow_panic("held twice"), "held twice", async |sim| drop(sim.run(async |_| panic!("held twice"))));
+}
+
+#[test]
+fn a_panic_in_a_destructor_counts_unless_its_machine_was_killed() {
+    struct Guard;
+    impl Drop for Guard {
+        fn drop(&mut self) {
+            panic!("dropped early");
+        }
+    }
+    async fn start(sim: &Sim) -> SimMachine {
+        let waits = async |run: Run, (): ()| {
+            let _guard = Guard;
+            run.signal::<()>("never").await
+        };
+        let machine = sim.machine("a", move |machine| machine.host().workflow("w", 1, waits).serve()).await;
+        sim.client().workflow("w").start("1", &()).await.unwrap();
+        sim.sleep(SECOND).await;
+        machine
+    }
+    small().run(async |sim| start(&sim).await.kill());
+    fails(small(), "dropped early", async |sim| {
+        start(&sim).await;
+        let cancel = Change::Cancel(CancelRun { force: true });
+        sim.client().change_run("w", "1", cancel).await.unwrap();
+        sim.sleep(SECOND).await;
+    });
 }
 
 #[test]
