@@ -4,21 +4,27 @@
 #![allow(clippy::disallowed_methods)]
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::faults::is_supported;
 use super::run::{self, Case, Detail, Failure, Outcome};
+use super::watchdog::print_at_once;
 use super::{CASE_VARIABLE, SEED_VARIABLE, Setup, counted, real_now};
 use crate::host::network::Weather;
 use crate::plan::fault::Fault;
 use crate::run::script::{NodesScript, Script};
 use crate::run::shrink::{self, shrink_faults};
 
-/// Shrinking begins no further run after this.
-const SHRINKING_MAX: Duration = Duration::from_secs(60);
+/// Shrinking tries no further candidate after so many runs. A count gives the same result on a busy machine.
+const RUNS_MAX: u32 = 150;
+/// The bound for a test whose runs are slow.
+const SHRINKING_MAX: Duration = Duration::from_secs(600);
+/// After this, the user is told of the failure while it is still shrunk.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
 const CASE_BYTES_MAX: u64 = 1024 * 1024;
 
 const NOT_DETERMINISTIC: &str = "The program or its test depends on something besides the seed. Look for a static, state \
@@ -36,8 +42,15 @@ struct CaseFile {
 pub(super) fn shrink(setup: &Arc<Setup>, first: Outcome) -> String {
     let (seed, failure) = (first.case.script.seed, first.failure.clone().expect("the case has failed"));
     let is_same = |outcome: &Outcome| outcome.failure.as_ref().is_some_and(|other| other.kind == failure.kind);
-    let shows = |case: &Case| is_same(&run::run(setup, case, Detail::Verdict));
-    let began = real_now();
+    let (began, runs, announced) = (real_now(), AtomicU32::new(0), Once::new());
+    let shows = |case: &Case| {
+        runs.fetch_add(1, Ordering::Relaxed);
+        if began.elapsed() > SILENCE_MAX {
+            announced.call_once(|| print_at_once(&format!("{}: shrinking seed {seed}: {}", setup.name, failure.text)));
+        }
+        is_same(&run::run(setup, case, Detail::Verdict))
+    };
+    let goes_on = || runs.load(Ordering::Relaxed) < RUNS_MAX && began.elapsed() < SHRINKING_MAX;
     let mut case = first.case.clone();
     if !shows(&case) {
         return format!(
@@ -53,12 +66,12 @@ pub(super) fn shrink(setup: &Arc<Setup>, first: Outcome) -> String {
         Case { script, ..case.clone() }
     };
     let whole = shrink::Case { seed, plan: case.script.plan.clone() };
-    let mut case = with(&shrink_faults(whole, &|shrunk| shows(&with(shrunk)), &|_| began.elapsed() < SHRINKING_MAX));
+    let mut case = with(&shrink_faults(whole, &|shrunk| shows(&with(shrunk)), &|_| goes_on()));
     if case.repeats_steps && first.repeated_steps.len() > 1 {
         for step in &first.repeated_steps {
             let mut fewer = case.clone();
             fewer.steps_run_once.push(step.clone());
-            if began.elapsed() < SHRINKING_MAX && shows(&fewer) {
+            if goes_on() && shows(&fewer) {
                 case = fewer;
             }
         }

@@ -222,9 +222,7 @@ impl Run {
         let mut due = Vec::new();
         for (place, slot) in self.processes().places.iter_mut().enumerate() {
             let host = &self.cluster.members[place].host;
-            let Some(off_for) = host.off_for().filter(|_| matches!(slot.process, Process::Machine(_))) else {
-                continue;
-            };
+            let (Process::Machine(_), Some(off_for)) = (&slot.process, host.off_for()) else { continue };
             let has_panicked = stops.iter().any(|(at, stop)| stop.host == host.id && *at + off_for >= now());
             if slot.restarts_at.is_some_and(|at| at <= now()) || has_panicked && off_for >= RESTART_PAUSE {
                 due.push(place);

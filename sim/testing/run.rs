@@ -85,7 +85,7 @@ pub(super) enum Detail {
 /// Why a case fails.
 #[derive(Clone, Debug)]
 pub(super) struct Failure {
-    /// The same in all cases that fail for this reason, so it has no times and no ids.
+    /// Shrinking keeps a case only if its failure has the same kind, so this has no times and no ids.
     pub(super) kind: String,
     pub(super) text: String,
 }

@@ -29,8 +29,7 @@ impl Progress {
                 let mut before = Duration::ZERO;
                 while ended.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
                     if let Some(warning) = self.warning(&mut before) {
-                        // The test runner would hold `eprintln!` back until the test ends.
-                        let _ = writeln!(std::io::stderr(), "warning: {name} {warning}");
+                        print_at_once(&format!("warning: {name} {warning}"));
                     }
                 }
             });
@@ -51,6 +50,11 @@ impl Progress {
             )
         })
     }
+}
+
+/// The test runner would hold `eprintln!` back until the test ends.
+pub(super) fn print_at_once(line: &str) {
+    let _ = writeln!(std::io::stderr(), "{line}");
 }
 
 #[test]
