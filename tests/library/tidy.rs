@@ -145,6 +145,15 @@ fn every_crate_is_tested_from_the_root_on_the_shared_build() {
     }
 }
 
+/// The copy in which `sim` plants bugs has only the sources, and Cargo would look for a target without a path.
+#[test]
+fn every_listed_example_and_test_has_its_path() {
+    let manifest = manifest(".");
+    for target in ["example", "test"].iter().flat_map(|kind| manifest[*kind].as_array().unwrap()) {
+        assert!(target.get("path").is_some(), "{target} needs a path");
+    }
+}
+
 #[test]
 fn the_simulator_depends_on_no_unoptimised_crate() {
     let config: toml::Table = std::fs::read_to_string(root().join(".cargo/config.toml")).unwrap().parse().unwrap();
