@@ -213,7 +213,13 @@ fn counters(
         ("inputs_bytes", inputs_bytes, bytes(Table::Inputs)?),
         ("runs_live", runs_live, count(Table::Runs)? - ended),
         ("runs_ended", runs_ended, ended),
-        ("runs_bytes", runs_bytes, bytes(Table::RunEntries)?),
+        (
+            "runs_bytes",
+            runs_bytes,
+            // The rows with this tag are the results of children that runs keep over a reset.
+            bytes(Table::RunEntries)?
+                + sum(Table::RunIndexes, |key, value| if key[0] == 16 { value.len() } else { 0 })?,
+        ),
         (
             "workflows",
             workflows,

@@ -484,3 +484,37 @@ fn the_id_of_a_child_stays_taken_after_its_parent_restarts_or_is_deleted() {
         assert!(answer.call == 1 && answer.error.contains("run w/b exists already"), "{answer:?}");
     }
 }
+
+#[test]
+fn a_reset_repeats_no_child_that_was_deleted() {
+    for format in [9, NEWEST] {
+        let mut it = Cluster::new(format);
+        it.host(1, true);
+        it.start("w/order");
+        let ask = |it: &mut Cluster, call: u64, id: &str| {
+            it.record("w/order", json!({"call": call, "child": {"run": {"workflow": "w", "id": id}, "input": ONE}}))
+        };
+        let delete = |it: &mut Cluster, id| it.send(json!({"change_run": {"workflow": "w", "id": id, "delete": {}}}));
+        ask(&mut it, 1, "paid");
+        it.record("w/paid", json!({"end": {"value": ONE}}));
+        ask(&mut it, 2, "failed");
+        // The second call of the object must not get the id of the first, which is still there.
+        let target = json!({"service": "box", "key": "a", "handler": "run"});
+        let call = json!({"call": 1, "operation": {"call": {"invoke": {"target": target}, "is_send": true}}});
+        it.record("w/failed", call.clone());
+        let key = it.record("w/failed", json!({"end": {"error": "no"}})).key;
+        it.record("w/order", json!({"end": {"error": "no"}}));
+        // The result must also outlast a second reset, and a deletion after the first.
+        it.change("w/order", "reset", json!({"call": 1}));
+        delete(&mut it, "paid");
+        delete(&mut it, "failed");
+        it.change("w/order", "reset", json!({"call": 1}));
+        assert_eq!(it.world.findings(), [""; 0]);
+
+        let order = ask(&mut it, 1, "paid");
+        assert_eq!(order.children.is_empty() && it.last_entry("w/order").value == "1", format == NEWEST);
+        assert_eq!(order.kept_results, 0);
+        ask(&mut it, 2, "failed");
+        assert_eq!(it.record("w/failed", call).key == key, format == NEWEST);
+    }
+}

@@ -4,6 +4,7 @@
 mod access;
 mod deploys;
 mod names;
+mod resets;
 mod secrets;
 
 use cairn_model::proto::v1::command::Kind;
@@ -22,6 +23,7 @@ pub(crate) struct Models {
     access: access::Access,
     deploys: deploys::Deploys,
     names: names::Names,
+    resets: resets::Resets,
     secrets: secrets::Secrets,
     /// The commands of sessions that were answered.
     answered: std::collections::BTreeSet<(u64, u64)>,
@@ -83,6 +85,7 @@ impl Models {
         self.access.check(&done, before)?;
         self.deploys.check(&done)?;
         self.names.check(&done)?;
+        self.resets.check(&done, before)?;
         self.secrets.check(&done)
     }
 }

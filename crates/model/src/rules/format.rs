@@ -121,6 +121,8 @@ pub const BACKUP_GROUPS: u32 = 10;
 pub const EXECUTOR_EFFECTS: u32 = 10;
 /// The first format in which an executor's row is refused if it has a NaN or an infinity.
 pub const FINITE_ROWS: u32 = 10;
+/// The first format in which a reset keeps the results of its run's children, and a child's key survives a reset.
+pub const CHILD_RESULTS: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -14,9 +14,10 @@ use crate::rows::task;
 use crate::rows::workflow::index::index_slots;
 use crate::rows::workflow::{host, object, settings};
 use crate::schema::{
-    BLOCKED_RUNS, CHARGED_RUNS, DROPPED_TASKS, EXTRA_CHILDREN, EXTRA_PROMISES, EXTRA_TIMERS, FAILED_RUNS, QUEUED_RUNS,
-    RETRYING_RUNS, RUN_ENTRIES, RUN_HOSTS, RUNS, RunKey, SERVED_VERSIONS, SERVING_HOSTS, SIGNAL_KEYS, SIGNAL_ORDER,
-    STUCK_RUNS, SUSPECT_RUNS, ServedKey, TASK_WAITERS, TaskWaiterKey, WORKFLOWS, WorkflowVersion,
+    BLOCKED_RUNS, CHARGED_RUNS, CHILD_RESULTS, DROPPED_TASKS, EXTRA_CHILDREN, EXTRA_PROMISES, EXTRA_TIMERS,
+    FAILED_RUNS, QUEUED_RUNS, RETRYING_RUNS, RUN_ENTRIES, RUN_HOSTS, RUNS, RunKey, SERVED_VERSIONS, SERVING_HOSTS,
+    SIGNAL_KEYS, SIGNAL_ORDER, STUCK_RUNS, SUSPECT_RUNS, ServedKey, TASK_WAITERS, TaskWaiterKey, WORKFLOWS,
+    WorkflowVersion,
 };
 use crate::wording::frozen;
 
@@ -58,6 +59,7 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     check.retain(EXTRA_CHILDREN.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
     check.retain(EXTRA_PROMISES.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
     check.retain(DROPPED_TASKS.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
+    check.retain(CHILD_RESULTS.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
     check.retain(TASK_WAITERS.all(), |check, row| is_live_task(check, row.key()?.task.0))?;
 
     check.no_others(STUCK_RUNS.all())?;
@@ -84,7 +86,11 @@ fn one_run(check: &mut Check<'_>, key: &RunKey, run: Run) -> Result<(), Fault> {
         bytes += entry.value_bytes().len() as u64;
         Ok(())
     })?;
-    if (entries, bytes) != (run.entries, run.bytes) {
+    let results = check.scan(CHILD_RESULTS.under(run.number), |_, result| {
+        bytes += result.value_bytes().len() as u64;
+        Ok(())
+    })?;
+    if (entries, results, bytes) != (run.entries, run.kept_results, run.bytes) {
         check.damaged(&run, frozen::damage::journal_incomplete(entries, run.entries, bytes, run.bytes));
     }
     for pending in run.pending.iter().filter(|it| it.task > 0 && !is_ended(&run)) {

@@ -66,7 +66,8 @@ pub fn decodes(table: Table, key: &[u8], value: &[u8]) -> bool {
             EXTRA_TIMERS,
             EXTRA_CHILDREN,
             EXTRA_PROMISES,
-            DROPPED_TASKS
+            DROPPED_TASKS,
+            CHILD_RESULTS
         ),
         Table::Namespaces => any_of!(NAMESPACE_ROWS),
         Table::Tokens => any_of!(TOKENS),

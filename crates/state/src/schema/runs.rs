@@ -68,6 +68,8 @@ pub(crate) const EXTRA_CHILDREN: TableOf<ChildKey, RunKey> = TableOf::tagged(Tab
 pub(crate) const EXTRA_PROMISES: TableOf<ExtraPromiseKey, ()> = TableOf::tagged(Table::RunIndexes, 14);
 /// The calls of the tasks that a run has stopped waiting for.
 pub(crate) const DROPPED_TASKS: TableOf<DroppedTaskKey, Proto<PendingCall>> = TableOf::tagged(Table::RunIndexes, 15);
+/// The results of children whose calls a reset has removed from the journal.
+pub(crate) const CHILD_RESULTS: TableOf<ChildResultKey, Proto<RunEntry>> = TableOf::tagged(Table::RunIndexes, 16);
 
 /// An index that orders runs by a calendar time.
 pub(crate) type RunsByTime = TableOf<TimedRunKey, RunKey>;
@@ -127,6 +129,11 @@ key! {
 key! {
     /// The hash of a signal's idempotency key.
     struct SignalKey { run: u64, hash: [u8; 16] }
+}
+
+key! {
+    /// A run's number, and the hash of its child's name.
+    struct ChildResultKey { run: u64, child: [u8; 16] }
 }
 
 key! {

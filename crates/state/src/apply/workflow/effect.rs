@@ -30,12 +30,13 @@ use cairn_model::wire::Wire as _;
 
 use super::change::start;
 use super::object::{self, Awaited};
-use super::overflow;
 use super::record::entry;
 use super::reset::reset;
 use super::run::{
-    self, append, count_pending, derived_key, has_large_runs, is_durable, put, set_pending, short, take, value_max,
+    self, append, count_pending, derived_key, has_large_runs, is_durable, key_with, put, set_pending, short, take,
+    value_max,
 };
+use super::{kept, overflow};
 use crate::apply::{Apply, newer_fields};
 use crate::command::{self, is_put_off, refusal};
 use crate::rows::workflow::{find, has_entry, tail};
@@ -183,6 +184,9 @@ pub(super) fn conclude(
             set_pending(run, PendingCall { topic, ..pending(Kind::Answer) });
         }
     }
+    if let Some(Said::Child(v1::StartChild { run: Some(child), .. })) = &record.kind {
+        kept::remove(apply, run, child)?;
+    }
     if record.is_repeat {
         run.blocked.clear();
     }
@@ -244,6 +248,15 @@ pub(super) fn is_answered(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> R
 fn key_of_started(apply: &Apply<'_>, run: &Run, call: u64) -> Bytes {
     let resets = if apply.has(format::CONTAINMENT) { u64::from(run.resets) } else { 0 };
     derived_key(run, resets << 32 | call)
+}
+
+/// A child that is started again after a reset gets the key that it had, so its steps keep theirs. Its name tells it from
+/// whatever else had the call's number.
+fn key_of_child(apply: &Apply<'_>, run: &Run, call: u64, child: &RunName) -> Bytes {
+    if !apply.has(format::CHILD_RESULTS) {
+        return key_of_started(apply, run, call);
+    }
+    key_with(run, call, format!("the child {}/{}", child.workflow, child.id).as_bytes())
 }
 
 /// The context of a run's span, for the runs that it starts.
@@ -325,6 +338,9 @@ fn start_child(
             }
             _ => {}
         }
+        if let Some(result) = kept::find(apply, run, &name)? {
+            return Ok(Ok(Outcome::Answer(entry(record, Kind::Child, &result.value, ""))));
+        }
         let permitted = apply.auth.rights(user).and_then(|rights| rights.write(&path(&name.workflow, &name.id), b""));
         if let Err(reject) = permitted {
             return Ok(Err(reject.into()));
@@ -336,10 +352,12 @@ fn start_child(
             limit: RUN_CHILDREN_MAX as u64,
         }));
     }
+    let may_repeat = apply.has(format::CHILD_RESULTS) && (run.resets > 0 || run.salt > 0);
     let new = Run {
+        salt: if may_repeat { apply.head.runs_started + 1 } else { 0 },
         workflow: name.workflow.clone(),
         id: name.id.clone(),
-        key: key_of_started(apply, run, record.call),
+        key: key_of_child(apply, run, record.call, &name),
         parent: Some(parent),
         starter: is_durable(apply).then_some(starter),
         trace: trace_of(apply, run),

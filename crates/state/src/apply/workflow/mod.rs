@@ -18,6 +18,7 @@
 //! | `damaged` | deleting damaged runs and objects |
 //! | `overflow` | the timers and children that a run's row does not list |
 //! | `change`, `signal`, `cancel`, `pause`, `reset` | user commands |
+//! | `kept` | the results of children that a run keeps over a reset |
 //! | `settings` | each workflow's row: its limit of concurrent runs, and its retention |
 //! | `space` | runs that wait for their quota of stored bytes |
 //! | `retention` | deleting ended runs |
@@ -34,6 +35,7 @@ pub(crate) mod damaged;
 mod effect;
 mod end;
 mod host;
+mod kept;
 pub(crate) mod object;
 mod overflow;
 mod pause;

@@ -10,7 +10,7 @@ use cairn_model::rules::workflow::{is_ended, pending_calls};
 
 use super::change::{Answer, check_live};
 use super::run::{clear, clear_timers, missing, put, store, take};
-use super::{effect, overflow, quarantine, retention, settings};
+use super::{effect, kept, overflow, quarantine, retention, settings};
 use crate::apply::{Apply, task};
 use crate::rows::namespace::account::{self, Growth};
 use crate::rows::workflow::{find, tail};
@@ -41,19 +41,21 @@ pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetR
     run.pending.extend(dropped);
     let is_known = entries.iter().any(|entry| entry.call == first && !entry.is_cancelled)
         || pending_calls(&run).any(|it| it.call == first);
-    let kept = kept(entries, first, is_known);
+    let results = kept::collect(apply, &run, &entries, first)?;
+    let journal = remaining(entries, first, is_known);
     clear(apply, &mut run)?;
-    for entry in &kept {
+    for entry in &journal {
         store(apply, &mut run, entry)?;
     }
+    kept::store(apply, &mut run, &results)?;
     clear_timers(apply, &mut run, first)?;
     let tasks: Vec<_> = run.pending.extract_if(.., |pending| pending.call >= first).filter(|it| it.task > 0).collect();
     if first == 1 && run.protocol == 0 && (run.host == 0 || is_ended(&run)) {
         // Nothing is left that a handler has seen, so the next host's rules of replay apply.
         run.fence = 0;
     }
-    run.cancelled = kept.iter().any(|entry| entry.kind() == Kind::Cancel);
-    run.signals_set_aside = kept.iter().filter(|entry| entry.kind() == Kind::SetAside).count() as u64;
+    run.cancelled = journal.iter().any(|entry| entry.kind() == Kind::Cancel);
+    run.signals_set_aside = journal.iter().filter(|entry| entry.kind() == Kind::SetAside).count() as u64;
     run.resets += 1;
     (run.settled, run.trouble, run.blocked) = Default::default();
     quarantine::clear(&mut run);
@@ -96,7 +98,7 @@ fn resolve(run: &Run, entries: &[RunEntry], to: &ResetRun) -> Result<u64, Reject
 
 /// The journal without the calls from number `first` on. Signals and the results of earlier calls stay, and a
 /// cancellation that came after that call is revoked. A call that a cancellation has interrupted is not `is_known`.
-fn kept(mut entries: Vec<RunEntry>, first: u64, is_known: bool) -> Vec<RunEntry> {
+fn remaining(mut entries: Vec<RunEntry>, first: u64, is_known: bool) -> Vec<RunEntry> {
     entries.retain(|entry| entry.kind() != Kind::End);
     let last_earlier =
         entries.iter().rposition(|entry| (1..first).contains(&entry.call) && !entry.is_cancelled).unwrap_or(0);

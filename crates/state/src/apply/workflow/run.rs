@@ -10,7 +10,7 @@ use cairn_model::rules::workflow::{Bounds, is_ended};
 use cairn_model::table::Table;
 use cairn_model::time::{ClusterTime, WallTime};
 
-use super::{overflow, settings};
+use super::{kept, overflow, settings};
 use crate::apply::Apply;
 use crate::apply::namespace::account;
 use crate::rows::namespace::account::Delta;
@@ -120,9 +120,20 @@ pub(super) fn store(apply: &mut Apply<'_>, run: &mut Run, entry: &RunEntry) -> R
     RUN_ENTRIES.at(EntryKey { run: run.number, position: run.entries }).put_encoded(&mut apply.rows, &row)?;
     run.entries += 1;
     run.waits_for.clear();
-    run.bytes += row.len() as u64;
-    apply.head.runs_bytes += row.len() as u64;
-    count_journal(apply, run, Delta::bytes(row.len() as u64))
+    add_bytes(apply, run, row.len() as u64)
+}
+
+pub(super) fn add_bytes(apply: &mut Apply<'_>, run: &mut Run, bytes: u64) -> Result<(), Fault> {
+    run.bytes += bytes;
+    apply.head.runs_bytes += bytes;
+    count_journal(apply, run, Delta::bytes(bytes))
+}
+
+pub(super) fn subtract_bytes(apply: &mut Apply<'_>, run: &mut Run, bytes: u64) -> Result<(), Fault> {
+    apply.found.subtract(&mut apply.head.runs_bytes, bytes, &*run);
+    count_journal(apply, run, -Delta::bytes(bytes))?;
+    run.bytes = run.bytes.saturating_sub(bytes);
+    Ok(())
 }
 
 fn count_journal(apply: &mut Apply<'_>, run: &Run, delta: Delta) -> Result<(), Fault> {
@@ -163,10 +174,10 @@ pub(super) fn clear(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     for place in 0..run.entries {
         RUN_ENTRIES.remove(&mut apply.rows, EntryKey { run: run.number, position: place })?;
     }
-    apply.found.subtract(&mut apply.head.runs_bytes, run.bytes, &*run);
-    count_journal(apply, run, -Delta::bytes(run.bytes))?;
+    kept::clear(apply, run)?;
+    subtract_bytes(apply, run, run.bytes)?;
     run.charged_to.clear();
-    (run.entries, run.bytes) = (0, 0);
+    run.entries = 0;
     Ok(())
 }
 
@@ -200,6 +211,11 @@ pub(super) fn clear_timers(apply: &mut Apply<'_>, run: &mut Run, first: u64) -> 
 /// Derives the key of a run that `run` starts from its own key, its generation and the call, so it differs for each
 /// call.
 pub(super) fn derived_key(run: &Run, call: u64) -> Bytes {
-    let seed = [&run.key[..], &run.generation.to_be_bytes(), &call.to_be_bytes()].concat();
+    if run.salt == 0 { key_with(run, call, b"") } else { key_with(run, call, &run.salt.to_be_bytes()) }
+}
+
+/// A key that follows from a run's own, its generation, a call and `more`.
+pub(super) fn key_with(run: &Run, call: u64, more: &[u8]) -> Bytes {
+    let seed = [&run.key[..], &run.generation.to_be_bytes(), &call.to_be_bytes(), more].concat();
     xxhash_rust::xxh3::xxh3_128(&seed).to_be_bytes().to_vec().into()
 }
