@@ -2,8 +2,8 @@
 //!
 //! Every innocent run ends, and only the run that kills hosts is quarantined. Every replay sees what the first
 //! execution saw. Each change takes place once, and none that reported a cancellation. A cancellation leaves no child
-//! running, and no change follows it. Signals are taken in order, and none is lost. No step starts under a lease that has ended, beyond a limit,
-//! or after its result is recorded. A run does nothing that its host's user may not.
+//! running, and no change follows it. Signals are taken in order. Each is taken or shown as unread, and all are taken if the
+//! handler closes its signals. No step starts under a lease that has ended, beyond a limit, or after its result is recorded. A run does nothing that its host's user may not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -68,6 +68,8 @@ struct Seen {
     /// The runs whose handlers have begun and not returned, with their latest operation.
     under_way: BTreeMap<String, Option<Op>>,
     ended: BTreeSet<String>,
+    /// What each run has taken when it closed its signals.
+    last_signals: BTreeMap<String, Vec<u64>>,
     /// The helpers that have begun, and whether each has returned.
     helpers: BTreeMap<String, bool>,
     /// The top runs that were reset or ended by force, of which only an end is promised; and those that were cancelled.
@@ -82,6 +84,19 @@ fn top(id: &str) -> usize {
 }
 
 impl Seen {
+    /// The signals that a run has taken, and whether it has closed its signals.
+    fn signals_taken_by(&self, run: &str) -> (Vec<u64>, bool) {
+        let mut taken = self.last_signals.get(run).cloned().unwrap_or_default();
+        for ((of, _), (_, came)) in &self.came {
+            if let Came::Signal(value) = came
+                && of == run
+            {
+                taken.push(*value);
+            }
+        }
+        (taken, self.last_signals.contains_key(run))
+    }
+
     fn fault(&mut self, run: &str, promise: &'static str, what: String) {
         if !self.disturbed.contains(&top(run)) {
             self.faults.push((promise, format!("run {run}: {what}")));
@@ -201,6 +216,15 @@ impl Life {
         }
     }
 
+    pub(crate) fn close_signals(&self, run: &str, signals: Vec<u64>) {
+        let mut seen = self.ledger.seen();
+        let first = seen.last_signals.entry(run.into()).or_insert_with(|| signals.clone());
+        if *first != signals {
+            let what = format!("its last signals were {first:?}, and {signals:?} on {}", self.label);
+            seen.fault(run, "replay is faithful", what);
+        }
+    }
+
     pub fn begin_sleep(&self, place: &str, span_ms: u64) {
         self.ledger.seen().timers.begin(place.into(), span_ms);
     }
@@ -297,6 +321,7 @@ impl Check<'_> {
         if self.features.is_modern {
             self.check_filters(&runs).await.map_err(failed)?;
             self.check_cancellations(&runs).await.map_err(failed)?;
+            self.check_unread_signals(&runs).await.map_err(failed)?;
         }
         if let Some(run) = runs.first().filter(|_| self.features.is_modern) {
             self.client.change_run(&run.workflow, &run.id, Change::Delete(DeleteRun {})).await.map_err(failed)?;
@@ -317,6 +342,31 @@ impl Check<'_> {
             let mut later = journal.iter().skip_while(|entry| entry.kind() != Kind::Cancel);
             if let Some(change) = later.find(|entry| entry.kind() == Kind::Change && !entry.is_cancelled) {
                 self.violations.add("no change follows a cancellation", format!("run {}: {change:?}", run.id));
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the signals that senders were told of, those that handlers took, and those that ended runs show as unread.
+    async fn check_unread_signals(&self, runs: &[Run]) -> Result<(), ClientError> {
+        const SHOWN: &str = "an accepted signal is taken or shown as unread";
+        for run in runs.iter().filter(|run| run.workflow == NAME) {
+            let Some(id) = run.id.parse().ok().filter(|id| !self.ledger.seen().disturbed.contains(id)) else {
+                continue;
+            };
+            let (taken, has_closed) = self.ledger.seen().signals_taken_by(&run.id);
+            let journal = self.client.get_run(NAME, &run.id, 0).await?.entries;
+            let unread = journal.iter().filter(|entry| entry.is_unread && entry.name == "more");
+            let unread: Vec<u64> = unread.filter_map(|entry| serde_json::from_slice(&entry.value).ok()).collect();
+            let unmarked =
+                run.unread_signals.iter().filter(|it| it.name == "more").map(|it| it.count as usize - it.places.len());
+            let sent = &self.started[id].signals;
+            let hidden = BTreeSet::from_iter(sent.iter().filter(|it| !taken.contains(it) && !unread.contains(it)));
+            let what = format!("run {id} got {sent:?}, took {taken:?}, and shows {unread:?}");
+            if hidden.len() > unmarked.sum() || unread.iter().any(|it| taken.contains(it)) {
+                self.violations.add(SHOWN, what);
+            } else if has_closed && sent.iter().any(|it| !taken.contains(it)) {
+                self.violations.add("a run that closes its signals takes all that it has accepted", what);
             }
         }
         Ok(())
@@ -479,6 +529,9 @@ impl Check<'_> {
                     self.violations.add("each step has a key of its own", format!("{key}, of run {run}"));
                 }
             }
+        }
+        for (run, last) in seen.last_signals.iter().filter(|(run, _)| !seen.disturbed.contains(&top(run))) {
+            taken.entry(top(run)).or_default().extend(last);
         }
         for (id, taken) in taken {
             let (sent, newest) = (&self.started[id].signals, taken.last().copied().unwrap_or_default());

@@ -104,7 +104,7 @@ fn to_released(ops: &[program::Op]) -> Vec<Op> {
             program::Op::Submit => Op::Submit,
             program::Op::Task(status) => Op::Task(*status),
             program::Op::Restart(on_newest) => Op::Restart(*on_newest),
-            program::Op::AbandonChild | program::Op::TasksOverQuota(_) => continue,
+            program::Op::AbandonChild | program::Op::TasksOverQuota(_) | program::Op::Close => continue,
         });
     }
     released

@@ -518,3 +518,55 @@ fn a_reset_repeats_no_child_that_was_deleted() {
         assert_eq!(it.record("w/failed", call).key == key, format == NEWEST);
     }
 }
+
+#[test]
+fn a_long_call_cycle_ends_with_an_error() {
+    for format in [9, NEWEST] {
+        let mut it = Cluster::new(format);
+        let mut caller = it.call("box", "run");
+        for key in (1..200).map(|key| key.to_string()).chain(["a".into()]) {
+            let call = json!({"invoke": {"target": {"service": "box", "key": key, "handler": "run"}}});
+            it.operate(&caller, [json!({"answer": 1, "call": call})]);
+            let callee = it.record(&caller, json!({"progress": {"suspended": ""}})).children.remove(0);
+            caller = format!("{}/{}", callee.workflow, callee.id);
+        }
+        it.wait(4);
+        let error = it.last_entry(&caller).error;
+        assert_eq!(error.contains("box/3/run -> ... -> box/197/run"), format == NEWEST, "{error}");
+    }
+}
+
+#[test]
+fn a_run_shows_unread_signals_and_refuses_signals_while_it_is_closed() {
+    let mut it = Cluster::new(NEWEST);
+    it.host(1, true);
+    it.start("w/a");
+    let accepts = |it: &mut Cluster| {
+        let signal = v1::SignalRun { name: "item".into(), value: "1".into(), ..Default::default() };
+        let change = Some(v1::change_run::Change::Signal(signal));
+        let change = v1::ChangeRun { workflow: "w".into(), id: "a".into(), change, ..Default::default() };
+        matches!(it.world.execute(Kind::ChangeRun(change)), reply::Kind::ChangeRun(_))
+    };
+    let reopenings: [fn(&mut Cluster) -> Run; 2] = [
+        |it| it.change("w/a", "reset", json!({"call": 1})),
+        |it| it.record("w/a", json!({"end": {"restart": true, "value": ONE, "seen": 100}})),
+    ];
+    for reopen in reopenings {
+        it.record("w/a", json!({"call": 1, "sleep": {"closes_signals": true}}));
+        assert!(!accepts(&mut it));
+        it.change("w/a", "reset", json!({"call": 2}));
+        assert!(!accepts(&mut it));
+        reopen(&mut it);
+        assert!(accepts(&mut it));
+    }
+
+    // The handler has seen the first signal, and ends before it gets the second.
+    assert!(accepts(&mut it));
+    let Run { host, fence, recorded, .. } = it.run("w/a");
+    let unread = json!([{"name": "item", "count": 1, "places": [1]}]);
+    let run = json!({"workflow": "w", "id": "a"});
+    let end =
+        json!({"run": run, "fence": fence, "number": recorded + 1, "seen": 2, "end": {}, "unread_signals": unread});
+    it.send(json!({"record_runs": {"host": host, "records": [end]}}));
+    assert_eq!(it.run("w/a").unread_signals, [v1::UnreadSignals { name: "item".into(), count: 2, places: vec![1, 2] }]);
+}

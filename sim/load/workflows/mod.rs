@@ -236,7 +236,13 @@ impl Operator {
             false if self.features.is_modern && self.rng.chance(50) => {
                 (0..4).flat_map(|_| [Op::AbandonChild, Op::Restart(false)]).collect()
             }
-            false => program::draw(&mut self.rng, self.features, 0),
+            false => {
+                let mut ops = program::draw(&mut self.rng, self.features, 0);
+                if self.features.is_modern && run % 2 == 1 {
+                    ops.extend([Op::Close, Op::Sleep(1_000)]);
+                }
+                ops
+            }
         };
         // The start is rejected while members run an older version, and before any host has registered. Otherwise the
         // run may have started; if not, the oracle starts it.

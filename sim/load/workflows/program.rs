@@ -60,6 +60,8 @@ pub(crate) enum Op {
     Task(i32),
     /// Waits for three tasks at once, under a quota of one. Each exits with this status.
     TasksOverQuota(i32),
+    /// Refuses further signals, and takes those that wait. Only a sleep follows it, in which senders are refused.
+    Close,
     /// Restarts with the rest of the program; with `true`, on the newest version.
     Restart(bool),
 }
@@ -252,6 +254,10 @@ async fn perform(run: &Run, life: &Life, op: &Op, place: &str) -> Result<Came, S
             Came::Task(ended?[2].exit_code)
         }
         Op::Task(status) => Came::Task(run.task(task(place, *status)).await?.exit_code),
+        Op::Close => {
+            life.close_signals(run.id(), run.close_signals("more").await?);
+            Came::Done
+        }
         Op::Restart(_) => Came::Done,
     })
 }

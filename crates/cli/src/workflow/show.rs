@@ -76,6 +76,10 @@ pub(super) fn status(output: Output, found: &GetRunReply, error: &str) {
     let fails = is_deployed(run) && !(run.trouble.is_empty() && run.blocked.is_empty());
     let force = if fails { ", and may never see it; to end the run at once: cancel --force" } else { "" };
     let set_aside = format!("{} of its signals did not decode; its history has them", run.signals_set_aside);
+    let unread = run.unread_signals.iter().map(|signals| {
+        let fate = if is_ended(run) { "never taken" } else { "not taken yet" };
+        ("unread", format!("{} of the signal {:?}, {fate} by its handler", signals.count, signals.name))
+    });
     let rows = [
         ("run", format!("{}/{}", run.workflow, run.id)),
         ("state", state_name(run.state()).into()),
@@ -96,9 +100,10 @@ pub(super) fn status(output: Output, found: &GetRunReply, error: &str) {
         ),
         ("last error", if run.state() == RunState::Failed { error.into() } else { run.trouble.clone() }),
         ("set aside", if run.signals_set_aside > 0 { set_aside } else { String::new() }),
+        ("signals", if run.are_signals_closed && !is_ended(run) { "closed".into() } else { String::new() }),
         ("journal", format!("{} entries, {}B", run.entries, bytes_text(run.bytes))),
     ];
-    fields(output, rows.into_iter().chain(failing));
+    fields(output, rows.into_iter().chain(failing).chain(unread));
     if let Some(it) = run.invocation.as_ref().filter(|it| output == Output::Table && !it.stack_trace.is_empty()) {
         say!("\nThe stack trace of its last failed attempt:");
         it.stack_trace.lines().for_each(|line| say!("  {}", output::printable(line.replace('\t', "    ").as_bytes())));
@@ -143,7 +148,10 @@ pub(super) fn history(output: Output, entries: &[RunEntry]) {
             (error, _) => format!("error: {error}"),
         };
         let tries = if entry.attempts > 1 { entry.attempts.to_string() } else { String::new() };
-        let kind = history::to_json(entry)["kind"].as_str().unwrap_or_default().to_owned();
+        let mut kind = history::to_json(entry)["kind"].as_str().unwrap_or_default().to_owned();
+        if entry.is_unread && output == Output::Table {
+            kind += ", unread";
+        }
         let call = if entry.call > 0 { entry.call.to_string() } else { String::new() };
         // The columns of `-o simple` are promised.
         let call = (output == Output::Table).then_some(call);

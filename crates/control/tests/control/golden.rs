@@ -487,7 +487,7 @@ fn of_runs(command: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Box<d
             let (what, value) = (word(args, "what")?, args.next_pos().unwrap_or("null").to_owned());
             let kind = match &*what {
                 "step" => run_record::Kind::Step(v1::StepDone { value: value.into(), ..v1::StepDone::default() }),
-                "sleep" => run_record::Kind::Sleep(v1::Sleep { span_ms: value.parse()? }),
+                "sleep" => run_record::Kind::Sleep(v1::Sleep { span_ms: value.parse()?, closes_signals: false }),
                 "end" => run_record::Kind::End(v1::RunEnd { value: value.into(), ..v1::RunEnd::default() }),
                 "stuck" => run_record::Kind::Stuck(value),
                 "put" => {

@@ -247,7 +247,7 @@ fn said(it: &Source<'_, '_>, journal: &[RunEntry]) -> Said {
         }
         16 => Said::Step(StepDone { value: value(it), ..default() }),
         17 => Said::StepFailed(StepFailed { attempts: 3, error: "failed".into(), ..default() }),
-        18 => Said::Sleep(Sleep { span_ms: 1_000 }),
+        18 => Said::Sleep(Sleep { span_ms: 1_000, closes_signals: it.one_in(3) }),
         19 if it.one_in(2) => Said::Change(encoded(Kind::RunExecutor(store::run_executor(it)))),
         19 => Said::Change(encoded(Kind::Put(store::put(it)))),
         20 | 21 => Said::Change(encoded(Kind::ChangeRun(change(it)))),

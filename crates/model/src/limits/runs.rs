@@ -90,8 +90,14 @@ pub const RESULTS_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 pub const WAITERS_MAX: usize = 128;
 /// How long a call waits for its object before it looks for a cycle.
 pub const CYCLE_GRACE: Duration = Duration::from_secs(2);
-/// Runs that one search for a cycle visits.
+/// Runs that one search for a cycle visits. From format 10 on, those on its current path do not count.
 pub const CYCLE_RUNS_MAX: usize = 64;
+/// The longest cycle that a search follows.
+pub const CYCLE_LENGTH_MAX: usize = 1_024;
+/// The names of unread signals that a run lists.
+pub const UNREAD_NAMES_MAX: usize = 10;
+/// The unread signals of one name that a run's history marks.
+pub const UNREAD_PLACES_MAX: usize = 20;
 /// Deployments.
 pub const DEPLOYMENTS_MAX: u32 = 1_000;
 /// Versions of one job that are deployments at once. All but the newest are kept for their runs.

@@ -123,6 +123,10 @@ pub const EXECUTOR_EFFECTS: u32 = 10;
 pub const FINITE_ROWS: u32 = 10;
 /// The first format in which a reset keeps the results of its run's children, and a child's key survives a reset.
 pub const CHILD_RESULTS: u32 = 10;
+/// The first format in which a run lists the signals that its handler has not taken, and can refuse further ones.
+pub const UNREAD_SIGNALS: u32 = 10;
+/// The first format in which a long cycle of calls is found.
+pub const LONG_CYCLES: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

@@ -55,6 +55,8 @@ pub fn run_json(run: &Run) -> Value {
         "trouble": run.trouble,
         "failing": failing.collect::<Vec<_>>(),
         "signals_set_aside": run.signals_set_aside,
+        "unread_signals": Value::from_iter(run.unread_signals.iter().map(|it| json!({ "name": it.name, "count": it.count }))),
+        "signals_closed": run.are_signals_closed,
         "entries": run.entries,
         "bytes": run.bytes,
         "cancelled": run.cancelled,

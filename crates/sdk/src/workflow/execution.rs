@@ -154,9 +154,14 @@ impl Execution {
     /// Queues a record about the run as a whole.
     pub fn say(&mut self, said: Said) {
         let calls = self.shared().calls();
-        let seen = if calls.is_live() { calls.seen } else { 0 };
+        // A handler that ends in its replay has been given the whole journal, too.
+        let has_replayed = calls.is_live() || matches!(said, Said::End(_));
+        let seen = if has_replayed { calls.seen } else { 0 };
+        let lists_signals = has_replayed && matches!(said, Said::Waits(_) | Said::End(_));
+        let unread_signals = if lists_signals { calls.signals.unread() } else { Vec::new() };
         drop(calls);
         self.queue(Record { seen, ..Record::of_run(said) });
+        self.records.last_mut().expect("it was just queued").unread_signals = unread_signals;
     }
 
     fn queue(&mut self, record: Record) {

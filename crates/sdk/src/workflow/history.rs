@@ -38,6 +38,9 @@ pub fn to_json(entry: &RunEntry) -> Value {
     if entry.took_ms > 0 {
         document["took_ms"] = json!(entry.took_ms);
     }
+    if entry.is_unread {
+        document["unread"] = json!(true);
+    }
     if entry.is_cancelled {
         document["cancelled"] = json!(true);
     }

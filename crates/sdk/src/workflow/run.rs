@@ -20,6 +20,7 @@ use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{
     self, ChangeRun, Reply, RunName, SignalRun, Sleep, StartChild, StartRun, SubmitWith, rejection, reply,
 };
+use cairn_model::rules::workflow::signals;
 use cairn_model::rules::workflow::{Bounds, child_call_name, object, operation_text};
 use cairn_model::rules::{command, task};
 use cairn_model::time::WallTime;
@@ -37,6 +38,9 @@ use super::signals::Accepts;
 use super::step::{Step, StepCall};
 use crate::client::ClientError;
 use crate::client::executors::{self, ExecutorError};
+
+/// How long `close_signals` waits before it asks again, in a cluster whose format is too old.
+const CLOSE_PAUSE_MS: u64 = 30_000;
 
 /// Why a handler ends without a result. `?` converts any error that implements [`Display`] to [`Stop::Failed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -252,7 +256,7 @@ impl Run {
 
     /// Sleeps for `span`, in whole milliseconds. The cluster keeps the timer, so no workflow host has to stay up.
     pub fn sleep(&self, span: Duration) -> Call<()> {
-        let sleep = Sleep { span_ms: u64::try_from(span.as_millis()).unwrap_or(u64::MAX) };
+        let sleep = Sleep { span_ms: u64::try_from(span.as_millis()).unwrap_or(u64::MAX), closes_signals: false };
         let waiting = self.make(Kind::Sleep, "", Some(Said::Sleep(sleep)), None);
         Box::pin(std::future::poll_fn(move |cx| waiting.poll(cx).map_ok(drop)))
     }
@@ -261,6 +265,27 @@ impl Run {
     /// that is not a `T` is set aside, and the call goes on waiting.
     pub fn signal<T: DeserializeOwned + 'static>(&self, name: &str) -> Call<T> {
         decoded(Ok(self.make(Kind::Signal, name, None, Some(accepts::<T>))))
+    }
+
+    /// Refuses all further signals, and takes those called `name` that wait, in order. A handler that calls this before it
+    /// ends loses no signal: each sender gets an error, or its signal is delivered. Call it for each name.
+    ///
+    /// A signal that is not a `T` stays unread. After a [restart](Self::restart) the run takes signals again. The call waits
+    /// until the cluster has format 10.
+    pub fn close_signals<T: DeserializeOwned + 'static>(&self, name: &str) -> Call<Vec<T>> {
+        let (run, name) = (Self(self.0.clone()), name.to_owned());
+        let ask = |run: &Self| {
+            let sleep = Sleep { span_ms: CLOSE_PAUSE_MS, closes_signals: true };
+            run.make(Kind::Sleep, "close signals", Some(Said::Sleep(sleep)), None)
+        };
+        let mut waiting = ask(self);
+        Box::pin(async move {
+            while std::future::poll_fn(|cx| waiting.poll(cx)).await? != signals::CLOSED {
+                waiting = ask(&run);
+            }
+            let values = run.0.calls().signals.take_all(&name, accepts::<T>);
+            values.iter().map(|value| decode(value).map_err(Stop::Failed)).collect()
+        })
     }
 
     /// Starts a child run and waits for its result. Cancelling this run also cancels the child, and this call returns

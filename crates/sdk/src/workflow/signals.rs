@@ -7,7 +7,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use cairn_model::proto::v1::run_record::Kind as Said;
-use cairn_model::proto::v1::{RunEntry, SetAside};
+use cairn_model::proto::v1::{RunEntry, SetAside, UnreadSignals};
+use cairn_model::rules::workflow::signals::add_unread;
 
 use super::records::{Record, error};
 
@@ -124,6 +125,25 @@ impl Signals {
             }
         }
         records
+    }
+
+    /// Consumes the signals of a name that decode, and that no call has reserved.
+    pub(super) fn take_all(&mut self, name: &str, accepts: Accepts) -> Vec<Bytes> {
+        let mut taken = Vec::new();
+        self.buffered.retain(|signal| {
+            let is_taken = signal.name == name && matches!(signal.state, State::Free) && accepts(&signal.value).is_ok();
+            taken.extend(is_taken.then(|| signal.value.clone()));
+            !is_taken
+        });
+        taken
+    }
+
+    pub(super) fn unread(&self) -> Vec<UnreadSignals> {
+        let mut list = Vec::new();
+        for signal in &self.buffered {
+            add_unread(&mut list, &signal.name, signal.place);
+        }
+        list
     }
 
     pub(super) fn places(&self) -> impl Iterator<Item = u64> {

@@ -2,6 +2,7 @@
 
 mod bounds;
 pub mod object;
+pub mod signals;
 
 use std::collections::BTreeSet;
 

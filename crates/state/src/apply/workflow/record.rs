@@ -12,7 +12,7 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::damage::Subject;
 use cairn_model::rules::format;
-use cairn_model::rules::workflow::{Bounds, child_call_name, is_ended};
+use cairn_model::rules::workflow::{Bounds, child_call_name, is_ended, signals};
 
 use super::effect::{self, Outcome};
 use super::end::end;
@@ -20,7 +20,7 @@ use super::run::{
     self, append, clear, clear_timers, count_pending, has_large_runs, is_durable, put, set_pending, set_timer, short,
     take,
 };
-use super::{host, object, overflow, quarantine, space};
+use super::{host, object, overflow, quarantine, signal, space};
 use crate::apply::Apply;
 use crate::rows::workflow::{self, tail};
 use crate::rows::{self, calendar, damage};
@@ -162,6 +162,9 @@ fn apply_record(
         Said::Progress(_) => be_stuck(run, frozen::run::RECORD_OF_INVOKER),
         // The result is already in the journal; the workflow host had not seen it yet.
         Said::Sleep(_) if effect::is_answered(apply, run, record)? => {}
+        Said::Sleep(sleep) if sleep.closes_signals && apply.has(format::UNREAD_SIGNALS) => {
+            append(apply, run, entry(record, Kind::Sleep, signals::CLOSED, ""))?;
+        }
         Said::Sleep(sleep) => start_timer(apply, run, record.call, sleep.span_ms, host)?,
         Said::Woken(_) => {
             if let Some(at) = run.timers.iter().position(|timer| timer.call == record.call) {
@@ -186,11 +189,15 @@ fn apply_record(
                 (false, false) => RunState::Failed,
             };
             run.host = 0;
+            signal::note_unread(apply, run, record)?;
             let code = if run.invocation.is_some() && !it.error.is_empty() { it.code } else { 0 };
             end(apply, run, state, RunEntry { code, ..entry(record, Kind::End, &it.value, &it.error) })?;
         }
         Said::Stuck(why) => be_stuck(run, why),
-        Said::Waits(waits) => note_status(apply, run, record, waits, host),
+        Said::Waits(waits) => {
+            note_status(apply, run, record, waits, host);
+            signal::note_unread(apply, run, record)?;
+        }
         Said::Release(_) => {
             sometimes!("a stopping host released a run");
             host::drain(apply, host.id)?;

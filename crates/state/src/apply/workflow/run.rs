@@ -6,7 +6,7 @@ use cairn_model::limits::RUN_ERROR_BYTES_MAX;
 use cairn_model::proto::v1::{self, PendingCall, Run, RunEntry, run_entry};
 use cairn_model::rules::damage::Subject;
 use cairn_model::rules::format;
-use cairn_model::rules::workflow::{Bounds, is_ended};
+use cairn_model::rules::workflow::{Bounds, is_ended, signals};
 use cairn_model::table::Table;
 use cairn_model::time::{ClusterTime, WallTime};
 
@@ -120,6 +120,12 @@ pub(super) fn store(apply: &mut Apply<'_>, run: &mut Run, entry: &RunEntry) -> R
     RUN_ENTRIES.at(EntryKey { run: run.number, position: run.entries }).put_encoded(&mut apply.rows, &row)?;
     run.entries += 1;
     run.waits_for.clear();
+    // The handler may take signals after this entry. A forced end leaves it no chance.
+    if !matches!(entry.kind(), run_entry::Kind::Cancel | run_entry::Kind::End) {
+        run.unread_signals.clear();
+    }
+    // A reset and a restart store the journal anew, from its start.
+    run.are_signals_closed = run.are_signals_closed && run.entries > 1 || signals::closes(entry);
     add_bytes(apply, run, row.len() as u64)
 }
 

@@ -1,10 +1,13 @@
-//! Signals, and their idempotency keys.
+//! Signals, their idempotency keys, and those that a handler has not taken.
 
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
-use cairn_model::limits::RUN_SIGNAL_KEYS_MAX;
-use cairn_model::proto::v1::{ChangeRunReply, Run, RunEntry, SignalRun, run_entry};
+use cairn_model::limits::{RUN_SIGNAL_KEYS_MAX, UNREAD_NAMES_MAX, UNREAD_PLACES_MAX, WORKFLOW_NAME_BYTES_MAX};
+use cairn_model::proto::v1::run_record::Kind as Said;
+use cairn_model::proto::v1::{ChangeRunReply, Run, RunEntry, RunRecord, SignalRun, UnreadSignals, run_entry};
+use cairn_model::rules::workflow::signals::add_unread;
 use cairn_model::rules::workflow::{Bounds, is_ended};
+use cairn_model::rules::{format, task};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::change::{Answer, check_live, handler_of, start};
@@ -12,7 +15,7 @@ use super::retention;
 use super::run::{append, is_durable, missing, put, take};
 use crate::apply::Apply;
 use crate::rows::namespace::account::Growth;
-use crate::rows::workflow::find;
+use crate::rows::workflow::{find, tail};
 use crate::schema::{EntryKey, RunKey, SIGNAL_KEYS, SIGNAL_ORDER, SignalKey};
 use crate::wording::frozen;
 
@@ -74,10 +77,34 @@ fn check_receiver(apply: &Apply<'_>, new: &Run, signal: &SignalRun) -> Result<Re
 }
 
 fn check_open(apply: &Apply<'_>, run: &Run, signal: &SignalRun) -> Result<(), Reject> {
-    if is_ended(run) {
+    // Senders know the refusal by its text, and must treat both cases alike.
+    if is_ended(run) || run.are_signals_closed {
         return Err(Reject::Conflict(frozen::run::ended(&run.workflow, &run.id)));
     }
     check_room(apply, run, signal.value.len())
+}
+
+/// Stores the signals that a host reports as unread, and those that have come since.
+pub(super) fn note_unread(apply: &Apply<'_>, run: &mut Run, record: &RunRecord) -> Result<(), Fault> {
+    // A host that has not replayed the journal has seen nothing. The signals of a handler's call have no names.
+    if !apply.has(format::UNREAD_SIGNALS) || record.seen == 0 || run.invocation.is_some() {
+        return Ok(());
+    }
+    let bounded = |unread: &UnreadSignals| UnreadSignals {
+        name: task::cut(&unread.name, WORKFLOW_NAME_BYTES_MAX).into(),
+        count: unread.count,
+        places: unread.places.iter().copied().take(UNREAD_PLACES_MAX).collect(),
+    };
+    run.unread_signals = record.unread_signals.iter().take(UNREAD_NAMES_MAX).map(bounded).collect();
+    // A handler that goes on will see those, and its host then reports again.
+    if matches!(record.kind, Some(Said::End(_))) && record.seen < run.entries {
+        for (place, entry) in (record.seen..).zip(tail(&apply.rows, run, record.seen)?) {
+            if entry.kind() == run_entry::Kind::Signal {
+                add_unread(&mut run.unread_signals, &entry.name, place);
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The last tenth of a journal is reserved for a workflow's own records. A call gets its signal even so, and fails at its

@@ -65,6 +65,11 @@ pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::
         entry.name = workflow::operation_text(&operation);
         entry.answer = operation.answer;
     }
+    for place in run.unread_signals.iter().flat_map(|unread| &unread.places) {
+        if let Some(entry) = place.checked_sub(asked.from).and_then(|at| entries.get_mut(at as usize)) {
+            entry.is_unread = true;
+        }
+    }
     for entry in entries.iter_mut().filter(|entry| entry.same_as > 0) {
         entry.name = format!("the same as entry {}", entry.same_as);
     }

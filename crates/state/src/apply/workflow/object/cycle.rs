@@ -8,9 +8,10 @@
 use std::collections::BTreeSet;
 
 use cairn_model::error::Fault;
-use cairn_model::limits::{CYCLE_GRACE, CYCLE_RUNS_MAX, RUN_CHILDREN_MAX};
+use cairn_model::limits::{CYCLE_GRACE, CYCLE_LENGTH_MAX, CYCLE_RUNS_MAX, RUN_CHILDREN_MAX};
 use cairn_model::proto::v1::invocation::Stage;
 use cairn_model::proto::v1::{Run, RunState};
+use cairn_model::rules::format;
 use cairn_model::rules::workflow::object::{OWN_TIMER, is_backing_off, is_deployed, target_text};
 use cairn_model::table::Read;
 
@@ -29,12 +30,12 @@ const REPORT_AFTER_MS: u64 = 30_000;
 /// The runs by which a queued run certainly waits for itself, in words. The run is taken.
 pub(super) fn find(apply: &mut Apply<'_>, queued: &mut Run) -> Result<Option<String>, Fault> {
     queued.blocked.clear();
-    let text = |path: &[Run]| path.iter().chain([&*queued]).map(name).collect::<Vec<_>>().join(" -> ");
-    let Some(possible) = search(&apply.rows, queued, |_, _| Ok(true))? else { return Ok(None) };
+    let text = |path: &[Run]| describe(path.iter().chain([&*queued]).map(name).collect());
+    let Some(possible) = search(apply, queued, |_, _| Ok(true))? else { return Ok(None) };
     if !has_large_runs(apply) {
         return Ok(Some(text(&possible)));
     }
-    if let Some(certain) = search(&apply.rows, queued, |run, child| needs(&apply.rows, run, child))? {
+    if let Some(certain) = search(apply, queued, |run, child| needs(&apply.rows, run, child))? {
         return Ok(Some(text(&certain)));
     }
     for executing in possible.iter().filter(|run| is_deployed(run) && run.host > 0 && !run.idle) {
@@ -50,6 +51,15 @@ pub(super) fn find(apply: &mut Apply<'_>, queued: &mut Run) -> Result<Option<Str
         pause_ms = pause_ms.min(REPORT_AFTER_MS - waited_ms);
     }
     set_timer(apply, queued, OWN_TIMER, pause_ms).map(|()| None)
+}
+
+/// Names the calls of a cycle. Of one that is longer than earlier formats could find, it names both ends.
+fn describe(mut names: Vec<String>) -> String {
+    const AT_EACH_END: usize = 4;
+    if names.len() > CYCLE_RUNS_MAX + 1 {
+        names.splice(AT_EACH_END..names.len() - AT_EACH_END, ["...".into()]);
+    }
+    names.join(" -> ")
 }
 
 fn name(run: &Run) -> String {
@@ -83,17 +93,19 @@ fn needs(rows: &impl Read, run: &Run, child: &Run) -> Result<bool, Fault> {
     })
 }
 
-/// The path from the object's holder to the run that `awaits` the queued one, if `CYCLE_RUNS_MAX` runs show one.
+/// The path from the object's holder to the run that `awaits` the queued one, if a bounded search finds one.
 fn search(
-    rows: &impl Read,
+    apply: &Apply<'_>,
     queued: &Run,
     awaits: impl Fn(&Run, &Run) -> Result<bool, Fault>,
 ) -> Result<Option<Vec<Run>>, Fault> {
+    let rows = &apply.rows;
+    let free_length = if apply.has(format::LONG_CYCLES) { CYCLE_LENGTH_MAX - CYCLE_RUNS_MAX } else { 0 };
     let own = RunKey::of(queued);
     let mut seen = BTreeSet::new();
     let mut path: Vec<Run> = Vec::new();
     let mut open = Vec::from_iter(queue::holder(rows, queued)?.map(|holder| (holder, 0)));
-    while seen.len() < CYCLE_RUNS_MAX
+    while seen.len() < CYCLE_RUNS_MAX + path.len().min(free_length)
         && let Some((key, depth)) = open.pop()
     {
         path.truncate(depth);
