@@ -240,7 +240,15 @@ interface Run extends RunName {
   resets?: number;
   timers?: { due_ms: string; began_ms?: string }[];
   pending?: (RunEntry & { began_ms?: string; retry_at_ms?: string; task?: string })[];
-  invocation?: { key?: string; handler?: string; is_deployed?: boolean; stage?: string };
+  invocation?: {
+    key?: string;
+    handler?: string;
+    is_deployed?: boolean;
+    stage?: string;
+    failures?: number;
+    stack_trace?: string;
+  };
+  unread_signals?: { name: string; count: string }[];
   parent?: { name: RunName };
 }
 interface RunEntry {

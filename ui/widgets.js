@@ -22,6 +22,7 @@ const TONES = {
     "pending",
     "starting",
     "restarting",
+    "failing",
     "updating",
     "degraded",
     "stopping",

@@ -17,6 +17,12 @@ const hasEnded = (run) => !["running", "stuck"].includes(word(run.state));
 /** @param {Run} run */
 const took = (run) => hasEnded(run) && duration(Number(run.ended_at_ms) - Number(run.started_at_ms));
 
+/** @param {Run} run */
+function stateOf(run) {
+  const hasFailed = (run.invocation?.failures && run.trouble) || run.pending?.some((call) => call.attempts);
+  return state(word(run.state) === "running" && hasFailed ? "failing" : word(run.state));
+}
+
 /** @type {Page} */
 export async function workflows(params, overview) {
   if (params.id) return runPage(params, overview);
@@ -27,7 +33,7 @@ export async function workflows(params, overview) {
   } = await browse({ page: "workflows", params, noun: "run" }, { runs: params.workflow ?? "" });
   const rows = runs.map((run) => [
     runLink(run),
-    state(word(run.state)),
+    stateOf(run),
     time(run.started_at_ms),
     took(run),
     run.trouble ?? run.blocked ?? waitsFor(run),
@@ -52,7 +58,7 @@ async function runPage(params) {
     run.trouble && alarm(run.trouble),
     run.blocked && alarm(`Blocked: ${run.blocked}`),
     facts({
-      State: [state(word(run.state)), run.cancelled && !hasEnded(run) && ", cancelling"],
+      State: [stateOf(run), run.cancelled && !hasEnded(run) && ", cancelling"],
       Workflow: link(run.workflow, "workflows", { workflow }),
       Object:
         run.invocation?.key && link(run.invocation.key, "objects", { service: workflow, key: run.invocation.key }),
@@ -60,12 +66,15 @@ async function runPage(params) {
       Started: time(run.started_at_ms),
       Took: took(run),
       "Waits for": waitsFor(run),
+      "Failed attempts": run.invocation?.failures,
+      "Unread signals": run.unread_signals?.map(({ name, count }) => `${count} of "${name}"`).join(", "),
       Version: run.version,
       Resets: run.resets,
       Host: host,
       Parent: run.parent && runLink(run.parent.name),
     }),
     actions(run, entries, !may_change && "Needs the permission to write this run's key"),
+    run.invocation?.stack_trace && [heading("Last stack trace"), h("pre", {}, run.invocation.stack_trace)],
     heading("Timeline"),
     timeline(entries, !next && !hasEnded(run) ? run : undefined),
     pager("workflows", params, next),

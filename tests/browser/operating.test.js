@@ -156,7 +156,10 @@ test("a step that keeps failing is listed, and a dialog leaves a changed run alo
   await open("Workflows");
   await enter({ Search: "busy" });
   await see("orders/3", "tbody tr:only-child");
+  await see("failing", ".state");
+  await cairn("workflow signal orders/3 aproved 1");
   await open("orders/3");
+  await see('1 of "aproved"', "dd");
   await button("Reset").click();
   await cairn("workflow cancel orders/3 --force");
   await see("cancelled", ".state");

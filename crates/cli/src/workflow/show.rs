@@ -12,6 +12,11 @@ use serde_json::Value;
 use crate::units::{bytes_text, time_text};
 use crate::{Output, output};
 
+/// Programs read the other outputs, and know only the states themselves.
+fn state(output: Output, run: &Run) -> String {
+    if output == Output::Table && describe::is_failing(run) { "failing".into() } else { state_name(run.state()).into() }
+}
+
 fn time(at_ms: u64) -> String {
     if at_ms == 0 { String::new() } else { time_text(at_ms) }
 }
@@ -72,6 +77,7 @@ pub(super) fn status(output: Output, found: &GetRunReply, error: &str) {
         let (name, attempts, next) = (&step.name, step.attempts, time(step.retry_at_ms));
         ("failing", format!("step {name:?}: attempt {attempts} has failed; the next is due at {next}"))
     });
+    let failures = run.invocation.as_ref().map_or(0, |it| it.failures);
     let is_cancelling = run.cancelled && !is_ended(run);
     let fails = is_deployed(run) && !(run.trouble.is_empty() && run.blocked.is_empty());
     let force = if fails { ", and may never see it; to end the run at once: cancel --force" } else { "" };
@@ -82,7 +88,7 @@ pub(super) fn status(output: Output, found: &GetRunReply, error: &str) {
     });
     let rows = [
         ("run", format!("{}/{}", run.workflow, run.id)),
-        ("state", state_name(run.state()).into()),
+        ("state", state(output, run)),
         (
             "cancel",
             if is_cancelling { format!("requested; its handler has not ended yet{force}") } else { String::new() },
@@ -99,6 +105,7 @@ pub(super) fn status(output: Output, found: &GetRunReply, error: &str) {
             if waits(run).is_empty() || run.waits_since_ms == 0 { String::new() } else { time(run.waits_since_ms) },
         ),
         ("last error", if run.state() == RunState::Failed { error.into() } else { run.trouble.clone() }),
+        ("attempts", if failures > 0 { format!("{failures} in a row failed") } else { String::new() }),
         ("set aside", if run.signals_set_aside > 0 { set_aside } else { String::new() }),
         ("signals", if run.are_signals_closed && !is_ended(run) { "closed".into() } else { String::new() }),
         ("journal", format!("{} entries, {}B", run.entries, bytes_text(run.bytes))),
@@ -167,8 +174,8 @@ pub(super) fn list(output: Output, runs: &[Run]) {
     }
     let row = |run: &Run| {
         let what = if run.state() == RunState::Stuck { run.trouble.clone() } else { waits(run) };
-        let (name, state) = (format!("{}/{}", run.workflow, run.id), state_name(run.state()).into());
-        vec![name, state, run.version.to_string(), time(run.started_at_ms), what]
+        let name = format!("{}/{}", run.workflow, run.id);
+        vec![name, state(output, run), run.version.to_string(), time(run.started_at_ms), what]
     };
     let rows: Vec<_> = runs.iter().map(row).collect();
     output::table(output, &["RUN", "STATE", "VERSION", "STARTED", "WAITS FOR"], &rows);

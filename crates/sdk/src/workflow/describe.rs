@@ -37,6 +37,12 @@ pub fn waits(run: &Run) -> String {
     }
 }
 
+/// Whether the run's last attempt, or that of one of its steps, has failed and will be repeated.
+pub fn is_failing(run: &Run) -> bool {
+    let has_failed = run.invocation.as_ref().is_some_and(|it| it.failures > 0 && !run.trouble.is_empty());
+    run.state() == RunState::Running && (has_failed || run.pending.iter().any(|step| step.attempts > 0))
+}
+
 /// Empty unless the run is a call of a handler.
 pub fn invocation_id(run: &Run) -> String {
     run.invocation.as_ref().map(|_| object::id_of(&run.key)).unwrap_or_default()
