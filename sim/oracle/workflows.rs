@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use cairn_model::proto::v1::change_run::Change;
 use cairn_model::proto::v1::run_entry::Kind;
-use cairn_model::proto::v1::{CancelRun, DeleteRun, ListRuns, RetryRun, Run, RunState};
+use cairn_model::proto::v1::{CancelRun, DeleteRun, ListRuns, RetryRun, Run, RunEntry, RunState};
 use cairn_sdk::client::{Client, ClientError};
 use cairn_sdk::workflow::Step;
 use tokio::sync::Notify;
@@ -332,13 +332,26 @@ impl Check<'_> {
         Ok(())
     }
 
+    /// All pages of an ended run's journal.
+    async fn journal(&self, run: &Run) -> Result<Vec<RunEntry>, ClientError> {
+        let mut journal = Vec::new();
+        while (journal.len() as u64) < run.entries {
+            let page = self.client.get_run(&run.workflow, &run.id, journal.len() as u64).await?.entries;
+            if page.is_empty() {
+                break;
+            }
+            journal.extend(page);
+        }
+        Ok(journal)
+    }
+
     /// The programs compensate with a step only, so a change behind a cancellation is one that should have given way.
     async fn check_cancellations(&self, runs: &[Run]) -> Result<(), ClientError> {
         for run in runs.iter().filter(|run| run.workflow == NAME && run.state() == RunState::Cancelled) {
             if self.ledger.seen().disturbed.contains(&top(&run.id)) {
                 continue;
             }
-            let journal = self.client.get_run(NAME, &run.id, 0).await?.entries;
+            let journal = self.journal(run).await?;
             let mut later = journal.iter().skip_while(|entry| entry.kind() != Kind::Cancel);
             if let Some(change) = later.find(|entry| entry.kind() == Kind::Change && !entry.is_cancelled) {
                 self.violations.add("no change follows a cancellation", format!("run {}: {change:?}", run.id));
@@ -355,7 +368,7 @@ impl Check<'_> {
                 continue;
             };
             let (taken, has_closed) = self.ledger.seen().signals_taken_by(&run.id);
-            let journal = self.client.get_run(NAME, &run.id, 0).await?.entries;
+            let journal = self.journal(run).await?;
             let unread = journal.iter().filter(|entry| entry.is_unread && entry.name == "more");
             let unread: Vec<u64> = unread.filter_map(|entry| serde_json::from_slice(&entry.value).ok()).collect();
             let unmarked =
