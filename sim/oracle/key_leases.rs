@@ -185,8 +185,8 @@ pub(crate) async fn all_ended(client: &Client, time: &TimeHandle, violations: &V
 /// Tracks each lease's expiry from the committed entries.
 #[derive(Default)]
 pub struct KeyLeases {
-    /// The commands of sessions that have granted a lease.
-    granted: std::collections::BTreeSet<(u64, u64)>,
+    /// The commands of sessions that have granted or renewed a lease.
+    answered: std::collections::BTreeSet<(u64, u64)>,
     /// Each lease's TTL, and the time of its grant or last renewal.
     leases: BTreeMap<i64, (Duration, ClusterTime)>,
     now: ClusterTime,
@@ -216,16 +216,18 @@ impl Oracle for KeyLeases {
             let (Ok(command), Ok(reply)) = (v1::Command::decode(&**command), v1::Reply::decode(&**reply)) else {
                 continue;
             };
+            // A retry gets the cached reply, and does not renew the lease.
+            let mut is_first = || command.session.is_none_or(|it| self.answered.insert((it.session, it.seq)));
             match (command.kind, reply.kind) {
                 (Some(command::Kind::LeaseGrant(asked)), Some(reply::Kind::LeaseGrant(granted))) => {
                     let ttl = Duration::from_secs(granted.ttl.max(asked.ttl).cast_unsigned());
-                    // A retried grant gets the cached reply, and does not renew the lease. Another one uses a free id again.
-                    if command.session.is_none_or(|header| self.granted.insert((header.session, header.seq))) {
+                    // Another grant uses a free id again.
+                    if is_first() {
                         self.leases.insert(granted.id, (ttl, self.now));
                     }
                 }
                 (Some(command::Kind::LeaseKeepAlive(keep)), Some(reply::Kind::LeaseKeepAlive(kept)))
-                    if kept.ttl > 0 =>
+                    if kept.ttl > 0 && is_first() =>
                 {
                     self.leases.entry(keep.id).and_modify(|(_, asked)| *asked = self.now);
                 }
