@@ -516,6 +516,18 @@ fn a_reset_repeats_no_child_that_was_deleted() {
         assert_eq!(order.kept_results, 0);
         ask(&mut it, 2, "failed");
         assert_eq!(it.record("w/failed", call).key == key, format == NEWEST);
+
+        // This time the child succeeds after the reset, and a cancellation comes between the next two resets.
+        it.change("w/order", "reset", json!({"call": 2}));
+        it.record("w/failed", json!({"end": {"value": ONE}}));
+        delete(&mut it, "failed");
+        if format == NEWEST {
+            it.change("w/order", "cancel", json!({}));
+            let child = json!({"run": {"workflow": "w", "id": "failed"}, "input": ONE});
+            it.record("w/order", json!({"call": 2, "child": child, "yields_to_cancel": true}));
+            it.change("w/order", "reset", json!({"call": 2}));
+            assert!(ask(&mut it, 2, "failed").children.is_empty());
+        }
     }
 }
 
@@ -562,6 +574,7 @@ fn a_run_shows_unread_signals_and_refuses_signals_while_it_is_closed() {
 
     // The handler has seen the first signal, and ends before it gets the second.
     assert!(accepts(&mut it));
+    assert_eq!(it.run("w/a").unread_signals[0].places, [1, 2], "a signal is listed without a host's report");
     let Run { host, fence, recorded, .. } = it.run("w/a");
     let unread = json!([{"name": "item", "count": 1, "places": [1]}]);
     let run = json!({"workflow": "w", "id": "a"});

@@ -255,6 +255,8 @@ async fn perform(run: &Run, life: &Life, op: &Op, place: &str) -> Result<Came, S
         }
         Op::Task(status) => Came::Task(run.task(task(place, *status)).await?.exit_code),
         Op::Close => {
+            // A loop of `select!` may leave such a call behind.
+            let _open = run.signal::<u64>("more");
             life.close_signals(run.id(), run.close_signals("more").await?);
             Came::Done
         }

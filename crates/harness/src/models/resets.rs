@@ -74,7 +74,8 @@ impl Resets {
         let runs = workflow::list(done.head, done.rows, &Default::default()).unwrap().runs;
         for parent in runs.iter().filter(|run| run.number == starter.number) {
             let told = last_entry(done, parent);
-            if told.kind() == run_entry::Kind::Child && told.name == name && told.error.is_empty() {
+            if told.kind() == run_entry::Kind::Child && told.name == name && told.error.is_empty() && !told.is_cancelled
+            {
                 self.results.insert(((parent.number, parent.generation), name.clone()), (told.call, false));
             }
         }

@@ -362,6 +362,18 @@ impl Calls {
         offered.map(|(call, value)| self.answer(call, Answer::Value(value))).is_some()
     }
 
+    /// Consumes the signals of a name, also one that is reserved for a call which the handler has left open.
+    pub(super) fn take_signals(&mut self, name: &str, accepts: Accepts) -> Vec<Bytes> {
+        for (call, open) in self.open.iter_mut().filter(|(_, open)| open.kind == Kind::Signal && open.name == name) {
+            if matches!(open.answer, Some(Answer::Value(_))) {
+                open.answer = None;
+                self.answered.remove(call);
+                self.signals.withdraw(*call);
+            }
+        }
+        self.signals.take_all(name, accepts)
+    }
+
     /// Consumes a journal entry.
     ///
     /// # Errors

@@ -283,7 +283,7 @@ impl Run {
             while std::future::poll_fn(|cx| waiting.poll(cx)).await? != signals::CLOSED {
                 waiting = ask(&run);
             }
-            let values = run.0.calls().signals.take_all(&name, accepts::<T>);
+            let values = run.0.calls().take_signals(&name, accepts::<T>);
             values.iter().map(|value| decode(value).map_err(Stop::Failed)).collect()
         })
     }

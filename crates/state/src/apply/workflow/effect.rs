@@ -163,6 +163,8 @@ pub(super) fn conclude(
         name: record.name.clone(),
         ..PendingCall::default()
     };
+    // A further reset may revoke the cancellation, and the handler then needs the child's kept result.
+    let has_yielded = matches!(&outcome, Outcome::Answer(entry) if entry.is_cancelled);
     match outcome {
         Outcome::Nothing | Outcome::EntryFull => return Ok(()),
         Outcome::Deferred(why) => {
@@ -184,7 +186,9 @@ pub(super) fn conclude(
             set_pending(run, PendingCall { topic, ..pending(Kind::Answer) });
         }
     }
-    if let Some(Said::Child(v1::StartChild { run: Some(child), .. })) = &record.kind {
+    if let Some(Said::Child(v1::StartChild { run: Some(child), .. })) = &record.kind
+        && !has_yielded
+    {
         kept::remove(apply, run, child)?;
     }
     if record.is_repeat {

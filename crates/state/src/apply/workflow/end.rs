@@ -2,10 +2,11 @@
 
 use cairn_model::error::Fault;
 use cairn_model::proto::v1::{Run, RunEntry, RunState, run_entry};
+use cairn_model::rules::format;
 use cairn_model::rules::workflow::{child_call_name, is_ended};
 
 use super::run::{append, append_result, clear_timers, is_durable, put, take};
-use super::{object, overflow, retention, settings};
+use super::{kept, object, overflow, retention, settings};
 use crate::apply::{Apply, job};
 use crate::rows::calendar;
 use crate::schema::RunKey;
@@ -36,6 +37,14 @@ pub(super) fn end(apply: &mut Apply<'_>, run: &mut Run, state: RunState, entry: 
     overflow::forget_child(apply, parent.number, run)?;
     let name = parent.name.unwrap_or_default();
     let Some(mut waiting) = take(apply, &RunKey::new(&name.workflow, &name.id))? else { return Ok(()) };
+    let was_reset = (waiting.number, waiting.generation, 0) == (parent.number, parent.generation, parent.call);
+    // An ended parent's bytes are settled with its namespace.
+    if was_reset && !is_ended(&waiting) && state == RunState::Succeeded && apply.has(format::CHILD_RESULTS) {
+        let name = child_call_name(&run.workflow, &run.id);
+        let result =
+            RunEntry { kind: run_entry::Kind::Child.into(), name, value: value.clone(), ..RunEntry::default() };
+        kept::store(apply, &mut waiting, &[result])?;
+    }
     if waiting.number == parent.number && !is_ended(&waiting) {
         let listed = waiting.children.len();
         waiting.children.retain(|child| (&child.workflow, &child.id) != (&run.workflow, &run.id));

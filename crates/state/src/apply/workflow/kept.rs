@@ -35,8 +35,7 @@ pub(super) fn collect(apply: &Apply<'_>, run: &Run, journal: &[RunEntry], first:
         return Ok(Vec::new());
     }
     let is_result = |entry: &&RunEntry| {
-        let has_succeeded = entry.error.is_empty() && !entry.is_cancelled;
-        entry.kind() == Kind::Child && has_succeeded && entry.call >= first && entry.name.len() <= WHOLE_NAME_BYTES_MAX
+        entry.kind() == Kind::Child && entry.error.is_empty() && !entry.is_cancelled && entry.call >= first
     };
     let earlier = CHILD_RESULTS.under(run.number).values(&apply.rows)?;
     let mut by_name = BTreeMap::new();
@@ -49,13 +48,15 @@ pub(super) fn collect(apply: &Apply<'_>, run: &Run, journal: &[RunEntry], first:
     Ok(results)
 }
 
-/// Stores the results after a reset, within half of the journal's bounds: a reset must also free a full journal.
+/// Stores results, within half of the journal's bounds: a reset must also free a full journal.
 pub(super) fn store(apply: &mut Apply<'_>, run: &mut Run, results: &[RunEntry]) -> Result<(), Fault> {
     let most = Bounds::of(run, apply.head.format);
     for result in results {
         let bytes = result.encoded_len() as u64;
-        if run.bytes + bytes <= most.bytes / 2 && run.kept_results < most.entries / 2 {
-            CHILD_RESULTS.put(&mut apply.rows, key(run, &result.name), result)?;
+        let has_room = run.bytes + bytes <= most.bytes / 2 && run.kept_results < most.entries / 2;
+        let key = key(run, &result.name);
+        if has_room && result.name.len() <= WHOLE_NAME_BYTES_MAX && !CHILD_RESULTS.contains(&apply.rows, key)? {
+            CHILD_RESULTS.put(&mut apply.rows, key, result)?;
             run.kept_results += 1;
             add_bytes(apply, run, bytes)?;
         }

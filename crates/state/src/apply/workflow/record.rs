@@ -131,7 +131,8 @@ fn apply_record(
         run.has_large_values |= run.has_large_limits && said.encoded_len() > Bounds::SMALL.value;
     }
     if !is_status {
-        (run.waits_for, run.idle) = Default::default();
+        // The handler has moved, and may have taken signals. Its host reports again when it waits.
+        (run.waits_for, run.idle, run.unread_signals) = Default::default();
         if let Some(it) = &mut run.invocation {
             it.is_pinned = true;
         }

@@ -100,7 +100,7 @@ fn evict(apply: &mut Apply<'_>, namespace: &str) -> Result<Result<(), Reject>, F
             && let Some(row) = CHARGED_RUNS.between(ended_at(0), ended_at(latest)).first(&apply.rows)?
         {
             let Some(mut run) = take_listed(apply, &row)? else { continue };
-            rows += run.entries + run.signal_keys.min(TURN_ENTRIES_MAX);
+            rows += run.entries + run.kept_results + run.signal_keys.min(TURN_ENTRIES_MAX);
             remove(apply, &mut run)?;
             used = rows::namespace::account::of_namespace(&apply.rows, namespace)?;
         }
@@ -143,7 +143,7 @@ fn forget_of(apply: &mut Apply<'_>, ends: RunsByTime, most: usize) -> Result<usi
                 continue;
             }
         }
-        rows += run.entries + run.signal_keys.min(TURN_ENTRIES_MAX);
+        rows += run.entries + run.kept_results + run.signal_keys.min(TURN_ENTRIES_MAX);
         remove(apply, &mut run)?;
     }
     Ok(handled)

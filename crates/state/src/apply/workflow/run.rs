@@ -120,10 +120,6 @@ pub(super) fn store(apply: &mut Apply<'_>, run: &mut Run, entry: &RunEntry) -> R
     RUN_ENTRIES.at(EntryKey { run: run.number, position: run.entries }).put_encoded(&mut apply.rows, &row)?;
     run.entries += 1;
     run.waits_for.clear();
-    // The handler may take signals after this entry. A forced end leaves it no chance.
-    if !matches!(entry.kind(), run_entry::Kind::Cancel | run_entry::Kind::End) {
-        run.unread_signals.clear();
-    }
     // A reset and a restart store the journal anew, from its start.
     run.are_signals_closed = run.are_signals_closed && run.entries > 1 || signals::closes(entry);
     add_bytes(apply, run, row.len() as u64)
@@ -181,6 +177,7 @@ pub(super) fn clear(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
         RUN_ENTRIES.remove(&mut apply.rows, EntryKey { run: run.number, position: place })?;
     }
     kept::clear(apply, run)?;
+    run.unread_signals.clear();
     subtract_bytes(apply, run, run.bytes)?;
     run.charged_to.clear();
     run.entries = 0;

@@ -58,6 +58,9 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
     let Some(mut run) = take(apply, &key)? else { return Ok(Err(missing(&workflow, &id))) };
     let kind = run_entry::Kind::Signal.into();
     let name = signal.name.clone();
+    if lists_unread(apply, &run) {
+        add_unread(&mut run.unread_signals, &name, run.entries);
+    }
     let value = Bytes::copy_from_slice(&signal.value);
     append(apply, &mut run, RunEntry { kind, name, value, ..RunEntry::default() })?;
     if let Some(hashes) = &hashes {
@@ -84,10 +87,15 @@ fn check_open(apply: &Apply<'_>, run: &Run, signal: &SignalRun) -> Result<(), Re
     check_room(apply, run, signal.value.len())
 }
 
+/// The host of a handler's call does not report what that has taken.
+fn lists_unread(apply: &Apply<'_>, run: &Run) -> bool {
+    apply.has(format::UNREAD_SIGNALS) && run.invocation.is_none()
+}
+
 /// Stores the signals that a host reports as unread, and those that have come since.
 pub(super) fn note_unread(apply: &Apply<'_>, run: &mut Run, record: &RunRecord) -> Result<(), Fault> {
-    // A host that has not replayed the journal has seen nothing. The signals of a handler's call have no names.
-    if !apply.has(format::UNREAD_SIGNALS) || record.seen == 0 || run.invocation.is_some() {
+    // A host that has not replayed the journal has seen nothing.
+    if !lists_unread(apply, run) || record.seen == 0 {
         return Ok(());
     }
     let bounded = |unread: &UnreadSignals| UnreadSignals {

@@ -2,8 +2,9 @@
 //! part of it.
 
 use cairn_model::error::Fault;
-use cairn_model::limits::TURN_RUNS_MAX;
+use cairn_model::limits::{CYCLE_RUNS_MAX, TURN_RUNS_MAX};
 use cairn_model::proto::v1::{RunEntry, run_entry};
+use cairn_model::rules::format;
 use cairn_model::time::ClusterTime;
 
 use super::run::{self, append, is_durable, put, steady, take_listed};
@@ -12,6 +13,9 @@ use crate::apply::Apply;
 use crate::rows;
 use crate::rows::workflow::turn::{hosts, is_lost, placeable};
 use crate::schema::{RUN_TIMERS, TimerKey};
+
+/// The runs that one turn reads in its searches for cycles: as many as if each of its timers began a short one.
+const CYCLE_VISITS_MAX: usize = TURN_RUNS_MAX * CYCLE_RUNS_MAX;
 
 /// Reassigns the runs of departed workflow hosts, assigns and admits waiting runs, fires timers, passes cancellations
 /// on, and deletes old runs. Returns the number of runs handled.
@@ -53,7 +57,12 @@ pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
 fn wake(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
     let due = RUN_TIMERS.all().before(TimerKey { due_ms: steady(apply).0 + 1, run: 0, call: 0 });
     let over = due.take(&apply.rows, most)?;
-    for row in &over {
+    let mut visits = 0;
+    for (fired, row) in over.iter().enumerate() {
+        // The other timers stay due, so the leader proposes another turn.
+        if visits >= CYCLE_VISITS_MAX && apply.has(format::LONG_CYCLES) {
+            return Ok(fired);
+        }
         let key @ TimerKey { call, .. } = row.key()?;
         // The end of an earlier run of this round may have removed it.
         if !RUN_TIMERS.contains(&apply.rows, key)? {
@@ -65,7 +74,9 @@ fn wake(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
         let took_ms = run::since(apply, timer.map_or(0, |timer| timer.began_ms));
         match call {
             rows::workflow::object::OWN_TIMER if run.lacking_bytes > 0 => space::on_timer(apply, &mut run)?,
-            rows::workflow::object::OWN_TIMER if run.invocation.is_some() => object::on_timer(apply, &mut run)?,
+            rows::workflow::object::OWN_TIMER if run.invocation.is_some() => {
+                object::on_timer(apply, &mut run, &mut visits)?
+            }
             _ => {
                 overflow::refill(apply, &mut run)?;
                 append(

@@ -27,15 +27,16 @@ const RECHECK_MAX_MS: u64 = 60_000;
 /// From this wait on, one that is not certain is listed as a problem.
 const REPORT_AFTER_MS: u64 = 30_000;
 
-/// The runs by which a queued run certainly waits for itself, in words. The run is taken.
-pub(super) fn find(apply: &mut Apply<'_>, queued: &mut Run) -> Result<Option<String>, Fault> {
+/// The runs by which a queued run certainly waits for itself, in words. The run is taken. Adds the runs that it has read
+/// to `visits`.
+pub(super) fn find(apply: &mut Apply<'_>, queued: &mut Run, visits: &mut usize) -> Result<Option<String>, Fault> {
     queued.blocked.clear();
     let text = |path: &[Run]| describe(path.iter().chain([&*queued]).map(name).collect());
-    let Some(possible) = search(apply, queued, |_, _| Ok(true))? else { return Ok(None) };
+    let Some(possible) = search(apply, queued, visits, |_, _| Ok(true))? else { return Ok(None) };
     if !has_large_runs(apply) {
         return Ok(Some(text(&possible)));
     }
-    if let Some(certain) = search(apply, queued, |run, child| needs(&apply.rows, run, child))? {
+    if let Some(certain) = search(apply, queued, visits, |run, child| needs(&apply.rows, run, child))? {
         return Ok(Some(text(&certain)));
     }
     for executing in possible.iter().filter(|run| is_deployed(run) && run.host > 0 && !run.idle) {
@@ -97,6 +98,7 @@ fn needs(rows: &impl Read, run: &Run, child: &Run) -> Result<bool, Fault> {
 fn search(
     apply: &Apply<'_>,
     queued: &Run,
+    visits: &mut usize,
     awaits: impl Fn(&Run, &Run) -> Result<bool, Fault>,
 ) -> Result<Option<Vec<Run>>, Fault> {
     let rows = &apply.rows;
@@ -109,6 +111,7 @@ fn search(
         && let Some((key, depth)) = open.pop()
     {
         path.truncate(depth);
+        *visits += 1;
         let Some(run) = RUNS.get(rows, &key)? else { continue };
         if let Some(caller) = path.last()
             && !is_queued(caller)

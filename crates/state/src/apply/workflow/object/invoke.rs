@@ -227,13 +227,13 @@ fn admit(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     settings::admit(apply, run)
 }
 
-/// A run's own timer has fired.
-pub(crate) fn on_timer(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+/// A run's own timer has fired. `visits` counts the runs that searches for cycles have read.
+pub(crate) fn on_timer(apply: &mut Apply<'_>, run: &mut Run, visits: &mut usize) -> Result<(), Fault> {
     match invocation(run).stage() {
         Stage::Delayed => arrive(apply, run),
         Stage::Admitted => attempt::wake(apply, run),
         Stage::Queued => {
-            let Some(cycle) = cycle::find(apply, run)? else { return Ok(()) };
+            let Some(cycle) = cycle::find(apply, run, visits)? else { return Ok(()) };
             sometimes!("a call cycle was found");
             let why = frozen::object::cycle(&cycle);
             end(apply, run, RunState::Failed, entry_of(apply, Kind::End, 0, &failure(CYCLE, why)))
