@@ -70,7 +70,10 @@ fn runs(asked: &Browse, workflow: &str, rows: &View, rights: Rights<'_>) -> Resu
     workflow::runs_of(workflow).each(rows, |mut run| {
         if workflow::may_view(rights, &run.workflow, &run.id) {
             let name = format!("{}/{}", run.workflow, run.id);
-            (run.timers, run.children, run.pending, run.promises) = Default::default();
+            (run.timers, run.children, run.promises) = Default::default();
+            // One failing step is enough to list the run as failing.
+            run.pending.retain(|call| call.attempts > 0);
+            run.pending.truncate(1);
             let text = [&*name, &run.waits_for, &run.trouble, &run.blocked].join(" ");
             page.offer(&text, workflow::state_name(run.state()), natural::key(&name), run);
         }
