@@ -452,9 +452,11 @@ async fn live(
     // Before the slot is free, so that a new activation's claim follows it.
     if is_claimed {
         let released = registration.publisher.release(claim);
-        // Until the release is committed, a lookup would lead back here.
-
-        if started.is_err() || is_leaving {
+        // Until the release is committed, a lookup would lead back here. A node that still serves the kind would then
+        // activate the actor again, so it waits for as long as the commit takes.
+        if started.is_ok() && is_leaving && !served.is_withdrawn() && !core.is_stopping() {
+            let _ = released.await;
+        } else if started.is_err() || is_leaving {
             let _ = core.io.clock.timeout(START_GRACE, released).await;
         }
     }
