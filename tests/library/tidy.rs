@@ -18,13 +18,25 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ("node", &["cairn-drivers"]),
     ("embed", &["cairn-drivers", "cairn-cli", "clap", "mimalloc"]),
 ];
-/// The lower layers of modules within a crate, lowest first. The crate's other modules are above them.
+/// The lower layers of the modules of a crate, or of one of its modules, lowest first. The other modules are above them.
 const LAYERS: &[(&str, &[&[&str]])] = &[
+    ("sdk/actor", ACTOR_LAYERS),
     ("model", &[&["ids", "time", "limits", "error", "entry", "mark", "natural"], &["io", "proto", "spans"]]),
     ("state", &[&["storage"], &["schema"], &["command"], &["wording"], &["rows"], &["check"], &["apply"]]),
     ("worker", &[&["supervisor"]]),
     ("sdk", &[&["client"]]),
     ("node", &[&["small_file"], &["certificate", "scrapers"], &["remote", "needed_blobs"], &["scrub"], &["api"]]),
+];
+/// docs/internals/actors.md says what each owns.
+#[rustfmt::skip]
+const ACTOR_LAYERS: &[&[&str]] = &[
+    &["burst", "error", "frames", "lease", "saved", "scope"],
+    &["cell", "context", "dead_letter", "deferred", "ending", "facet", "failed_starts", "inlet", "life", "mailbox", "options",
+      "reply", "stuck", "system", "tracker"],
+    &["cluster", "reference", "remote", "watch"],
+    &["drain", "spawn", "supervisor", "tie"],
+    &["application"],
+    &["report", "shutdown"],
 ];
 /// A longer file has more than one job.
 const LINES_MAX: usize = 1_000;
@@ -90,21 +102,42 @@ fn first_segments(path: &str) -> Vec<&str> {
     names
 }
 
-/// The lines in which a file uses a higher layer. `file` is its path below `src`.
-fn climbs(layers: &[&[&str]], file: &str, text: &str) -> Vec<usize> {
-    let layer = |module: &str| layers.iter().position(|layer| layer.contains(&module)).unwrap_or(layers.len());
-    let own: Vec<&str> = file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
-    // So many `super` lead to the crate's root too, except in an inline module, whose lines are indented.
-    let text = text.replace(&format!("\nuse {}", "super::".repeat(own.len())), "\nuse crate::");
-    let mut lines = Vec::new();
-    for (at, root) in text.match_indices("crate::") {
-        let before = text[..at].rsplit('\n').next().unwrap();
-        let is_path = !before.contains("//") && !before.ends_with(|c: char| c.is_alphanumeric() || c == '_');
-        if is_path && first_segments(&text[at + root.len()..]).iter().any(|other| layer(other) > layer(own[0])) {
-            lines.push(text[..at].matches('\n').count() + 1);
-        }
+/// The modules below one root, in layers.
+struct Layered<'a> {
+    layers: &'a [&'a [&'a str]],
+    /// The root's path in its crate, such as `crate::`.
+    root: &'a str,
+    /// The source of the root module, if it defines or exports items that its modules use.
+    index: &'a str,
+}
+
+impl Layered<'_> {
+    /// The layer of a module, or of the one from which the root exports an item. The root's own items are below all.
+    fn layer(&self, name: &str) -> usize {
+        let mut exports = self.index.lines().filter_map(|line| line.strip_prefix("pub use self::"));
+        let has_item = |path: &&str| path.split([':', '{', ',', ' ', '}', ';']).skip(1).any(|word| word == name);
+        let module = exports.find(has_item).map_or(name, |path| first_segments(path)[0]);
+        let is_own = !self.index.is_empty() && !self.index.contains(&format!("mod {module};"));
+        let found = self.layers.iter().position(|layer| layer.contains(&module));
+        if is_own { 0 } else { found.unwrap_or(self.layers.len()) }
     }
-    lines
+
+    /// The lines in which a file uses a higher layer. `file` is its path below the root.
+    fn climbs(&self, file: &str, text: &str) -> Vec<usize> {
+        let own: Vec<&str> = file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
+        // So many `super` lead to the root too, except in an inline module, whose lines are indented.
+        let text = text.replace(&format!("\nuse {}", "super::".repeat(own.len())), &format!("\nuse {}", self.root));
+        let mut lines = Vec::new();
+        for (at, root) in text.match_indices(self.root) {
+            let before = text[..at].rsplit('\n').next().unwrap();
+            let is_path = !before.contains("//") && !before.ends_with(|c: char| c.is_alphanumeric() || c == '_');
+            let others = first_segments(&text[at + root.len()..]);
+            if is_path && others.iter().any(|other| self.layer(other) > self.layer(own[0])) {
+                lines.push(text[..at].matches('\n').count() + 1);
+            }
+        }
+        lines
+    }
 }
 
 fn sources() -> Vec<(PathBuf, String)> {
@@ -164,10 +197,15 @@ fn the_simulator_depends_on_no_unoptimised_crate() {
 
 #[test]
 fn no_module_uses_a_higher_layer() {
-    for (path, text) in sources() {
-        for (name, layers) in LAYERS {
-            let Ok(inner) = path.strip_prefix(format!("crates/{name}/src")) else { continue };
-            let lines = climbs(layers, inner.to_str().unwrap(), &text);
+    let sources = sources();
+    for (name, layers) in LAYERS {
+        let (name, module) = name.split_once('/').unwrap_or((name, ""));
+        let folder = PathBuf::from(format!("crates/{name}/src/{module}"));
+        let index = sources.iter().find(|(path, _)| *path == folder.join("mod.rs")).map_or("", |(_, text)| text);
+        let root = if module.is_empty() { "crate::".into() } else { format!("crate::{module}::") };
+        for (path, text) in &sources {
+            let Ok(inner) = path.strip_prefix(&folder) else { continue };
+            let lines = Layered { layers, root: &root, index }.climbs(inner.to_str().unwrap(), text);
             assert!(lines.is_empty(), "{}: lines {lines:?} use a higher layer", path.display());
         }
     }
@@ -190,13 +228,15 @@ fn commands_that_call_a_cluster_do_not_know_the_node() {
 
 #[test]
 fn a_climb_is_seen() {
-    let layers: &[&[&str]] = &[&["ids"], &["io"]];
-    assert_eq!(climbs(layers, "io", "use crate::ids::Term;\nuse crate::rules::task;"), [2]);
-    assert_eq!(climbs(layers, "ids", "fn f() { crate::io::own() }"), [1], "a path without `use`");
-    assert!(climbs(layers, "ids", "// use crate::io;").is_empty());
-    assert_eq!(climbs(layers, "io", "use crate::{\n    ids::{A, B},\n    rules,\n};"), [1], "a group");
-    assert!(climbs(layers, "io", "use crate::{ids::{A, B}, io};").is_empty());
-    assert_eq!(climbs(layers, "ids/node.rs", "\nuse super::Term;\nuse super::super::io;"), [3]);
+    let plain = Layered { layers: &[&["ids"], &["io"]], root: "crate::", index: "" };
+    let inner = Layered { root: "crate::m::", index: "mod ids;\nmod io;\npub use self::io::{Disk, Net};", ..plain };
+    assert_eq!(inner.climbs("ids.rs", "\nuse super::lock;\nuse super::{Net};\nuse crate::m::io;"), [3, 4], "an export");
+    assert_eq!(plain.climbs("io", "use crate::ids::Term;\nuse crate::rules::task;"), [2]);
+    assert_eq!(plain.climbs("ids", "fn f() { crate::io::own() }"), [1], "a path without `use`");
+    assert!(plain.climbs("ids", "// use crate::io;").is_empty());
+    assert_eq!(plain.climbs("io", "use crate::{\n    ids::{A, B},\n    rules,\n};"), [1], "a group");
+    assert!(plain.climbs("io", "use crate::{ids::{A, B}, io};").is_empty());
+    assert_eq!(plain.climbs("ids/node.rs", "\nuse super::Term;\nuse super::super::io;"), [3]);
 }
 
 #[test]

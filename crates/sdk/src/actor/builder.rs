@@ -8,10 +8,11 @@ use cairn_model::limits::ACTOR_NODES_MAX;
 use cairn_model::rules::actor::check_node;
 use futures_util::future::BoxFuture;
 
+use super::application::Applications;
 use super::cluster::Cluster;
 use super::shutdown::Owner;
-use super::system::Core;
-use super::{Error, System, cluster, remote};
+use super::system::{Core, Settings};
+use super::{Error, System, cluster, server};
 use crate::client::Client;
 
 /// Configures an actor node. Start it with [`connect`](Self::connect), [`start`](Self::start), [`local`](Self::local)
@@ -143,11 +144,11 @@ impl SystemBuilder {
             advertised => advertised.clone().unwrap_or_else(|| listener.address()),
         };
         let is_advertised = address != listener.address();
-        let cluster = Cluster::new(client, address, certificate, &self);
+        let cluster = Cluster::new(client, address, certificate, self.heartbeat, self.max_connections, self.task);
         let core = self.begin(io, Some(cluster));
         // Also if this future is dropped.
         let owner = Owner::of(System(core.clone()));
-        core.detach("actor listener", remote::server::serve(core.clone(), listener));
+        core.detach("actor listener", server::serve(core.clone(), listener));
         cluster::registration::join(&core).await?;
         if is_advertised && let Err(error) = core.cluster()?.check_reached(&core).await {
             System(core).shutdown().await;
@@ -157,7 +158,10 @@ impl SystemBuilder {
     }
 
     fn begin(self, io: Io, cluster: Option<Cluster>) -> std::sync::Arc<Core> {
-        let core = Core::new(io, self, cluster);
+        let Self { name, timeout, stop, print, .. } = self;
+        let membership = cluster.map(|cluster| Box::new(cluster) as _);
+        let parts = Box::new(Applications::default());
+        let core = Core::new(io, Settings { name, timeout, stop, print, membership, parts });
         // Actors and their node refer to each other. When the runtime drops this task, the halt undoes that.
         let (owner, shared) = (Owner::of(System(core.clone())), core.clone());
         core.own("actor node", async move {
@@ -165,5 +169,12 @@ impl SystemBuilder {
             shared.nudger.run(&*shared.io.clock).await;
         });
         core
+    }
+}
+
+impl System {
+    /// Starts to configure a node; see [`SystemBuilder`].
+    pub fn builder(name: &str) -> SystemBuilder {
+        SystemBuilder::new(name)
     }
 }

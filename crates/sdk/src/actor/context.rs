@@ -12,12 +12,10 @@ use serde::de::DeserializeOwned;
 
 use super::cell::{AnyCell, Cell};
 
-use super::cluster::saved::Saved;
 use super::life::Started;
 use super::mailbox::{Manner, Origin, Signal};
-use super::reference::Target;
-use super::watch::Subject;
-use super::{Actor, ActorRef, Down, Error, Exit, Options, System, life, options, watch};
+use super::saved::Saved;
+use super::{Actor, Down, Error, Exit, Monitor, System, options};
 
 /// How long helpers may take to stop after their owner's stop hook.
 const HELPER_GRACE: Duration = Duration::from_secs(1);
@@ -34,14 +32,14 @@ pub struct Context<A: Actor> {
 pub(super) struct Owned<A: Actor> {
     timers: BTreeMap<u64, Armed<A>>,
     /// Dropping a handle cancels its monitor.
-    monitors: BTreeMap<u64, TaskHandle>,
+    pub(super) monitors: BTreeMap<u64, TaskHandle>,
     pub(super) started: Option<Started>,
     pub(super) saved: Option<Saved>,
     /// The stop came after the queued messages.
     pub(super) is_draining: bool,
     /// What a virtual or globally named actor has started with `spawn_linked`. They end with it.
-    helpers: Vec<Weak<dyn AnyCell>>,
-    is_helper: bool,
+    pub(super) helpers: Vec<Weak<dyn AnyCell>>,
+    pub(super) is_helper: bool,
 }
 
 impl<A: Actor> Owned<A> {
@@ -73,10 +71,6 @@ enum Action<A: Actor> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timer(u64);
 
-/// Identifies a monitor of one actor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Monitor(u64);
-
 /// What a signal comes to.
 pub(super) enum Accepted<A: Actor> {
     Message(A::Message),
@@ -89,11 +83,6 @@ impl<A: Actor> Context<A> {
     /// The actor's address: `name@node`, or `kind/id` for a virtual actor.
     pub fn address(&self) -> String {
         self.cell.control.address()
-    }
-
-    /// A reference to the actor itself. For a virtual actor it leads to this activation only.
-    pub fn me(&self) -> ActorRef<A> {
-        ActorRef(Target::Local { cell: self.cell.clone(), follows_name: false })
     }
 
     /// The actor's node.
@@ -137,77 +126,14 @@ impl<A: Actor> Context<A> {
         self.disarm(timer.0).is_some()
     }
 
-    /// Has [`Actor::down`] called exactly once: when the actor exits, even if it is then restarted; when its node is
-    /// lost; or at once if it does not exist. A broken connection alone does not fire it.
-    ///
-    /// # Errors
-    /// The actor is virtual, permission for its node is denied, or the cluster cannot say where it is.
-    pub async fn monitor<B: Actor>(&mut self, actor: &ActorRef<B>) -> Result<Monitor, Error> {
-        let subject = actor.subject().await?;
-        Ok(self.watch(&subject, actor.address()))
-    }
-
-    pub(super) fn watch(&mut self, subject: &Subject, address: String) -> Monitor {
-        let (me, life) = (Arc::downgrade(&self.cell), self.cell.mailbox.life());
-        let monitor = Monitor(self.cell.control.core.number());
-        let handle = subject.monitor(move |exit| {
-            if let Some(me) = me.upgrade() {
-                (me as Arc<dyn AnyCell>).down(life, Down { address, exit, monitor: Some(monitor) });
-            }
-        });
-        self.owned().monitors.insert(monitor.0, handle);
-        monitor
-    }
-
     /// Cancels a monitor: it does not fire afterwards. False if it had fired.
     pub fn demonitor(&mut self, monitor: Monitor) -> bool {
         self.owned().monitors.remove(&monitor.0).is_some()
     }
 
-    /// Links two actors: if one exits with anything but [`Exit::Normal`], or its node is lost, the other is killed,
-    /// unless it [traps exits](Self::trap_exits). Linking twice makes one link.
-    ///
-    /// # Errors
-    /// See [`Self::monitor`].
-    pub async fn link<B: Actor>(&mut self, actor: &ActorRef<B>) -> Result<(), Error> {
-        let subject = actor.subject().await?;
-        watch::link(self.cell.clone(), &subject, actor.address());
-        Ok(())
-    }
-
-    /// Removes a link on both sides. A trapped exit that has arrived before is still delivered.
-    pub fn unlink<B: Actor>(&mut self, actor: &ActorRef<B>) {
-        watch::unlink(&self.cell.control, &actor.address());
-    }
-
     /// Sets whether the exits of linked actors, normal ones included, go to [`Actor::down`] instead.
     pub fn trap_exits(&mut self, traps: bool) {
         self.cell.control.set_traps_exits(traps);
-    }
-
-    /// Spawns an actor that is linked to this one from its start, and sees the same [services](Self::service).
-    /// If this one is virtual or has a global name, the other ends with it, whatever the exit.
-    ///
-    /// # Errors
-    /// See [`System::spawn`].
-    pub fn spawn_linked<B: Actor>(&mut self, name: &str, actor: B, options: Options<B>) -> Result<ActorRef<B>, Error> {
-        let cell = self.cell.control.core.create(name, &options)?;
-        cell.control.set_scope(self.cell.control.scope());
-        watch::link(self.cell.clone(), &Subject::Local(cell.clone()), cell.control.address());
-        let lease = self.cell.mailbox.lease();
-        let is_helper = lease.is_some() || self.owned().is_helper;
-        if is_helper {
-            // A holder of a global name is killed when the lease lapses, and a virtual actor only pauses.
-            cell.set_lease(lease.filter(|_| !self.cell.control.has_global_name()));
-            let helpers = &mut self.owned().helpers;
-            if helpers.len() == helpers.capacity() {
-                helpers.retain(|it| it.strong_count() > 0);
-                helpers.reserve(helpers.len());
-            }
-            helpers.push(Arc::downgrade(&cell) as _);
-        }
-        life::start(cell.clone(), actor, is_helper.then(|| Box::new(Owned { is_helper, ..*Owned::new(None, None) })));
-        Ok(ActorRef(Target::Local { cell, follows_name: false }))
     }
 
     /// Commits the state of a virtual actor, as JSON of at most 1 MiB. Its next activation reads it with

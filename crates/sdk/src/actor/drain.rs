@@ -16,13 +16,12 @@ use std::time::Duration;
 use cairn_model::io::TaskHandle;
 use tokio::sync::oneshot;
 
-use super::application::Scope;
 use super::cell::{AnyCell, Control};
 use super::cluster::{activation, group};
 use super::life::STOP_TIMEOUT;
 use super::remote::fence;
+use super::scope::Part;
 use super::stuck::Awaited;
-use super::supervisor::is_supervisor;
 use super::system::Core;
 
 /// Ends the settling of actors that keep getting new messages.
@@ -33,28 +32,6 @@ const STALL: Duration = Duration::from_secs(1);
 const BRIEF: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(5);
 const REAP_PERIOD: Duration = Duration::from_millis(250);
-
-/// What stops.
-#[derive(Clone, Copy)]
-pub(super) enum Part<'a> {
-    Node,
-    Application(&'a str),
-}
-
-impl Part<'_> {
-    pub(super) fn has(self, scope: Option<&Scope>) -> bool {
-        match self {
-            Self::Node => true,
-            Self::Application(name) => scope.is_some_and(|scope| scope.application == name),
-        }
-    }
-
-    /// Whether an actor ends with it. One without a supervisor may outlast its application.
-    fn ends(self, control: &Control) -> bool {
-        (control.core.is_stopping() || control.is_virtual() || control.place().is_some())
-            && self.has(control.scope().as_deref())
-    }
-}
 
 pub(super) async fn begin(core: &Arc<Core>, part: Part<'_>) {
     let left = async {
@@ -68,7 +45,7 @@ pub(super) async fn begin(core: &Arc<Core>, part: Part<'_>) {
         settle(core, part, BRIEF).await;
         for cell in core.cells() {
             let control = cell.control();
-            if part.ends(control) {
+            if ends_with(control, part) {
                 control.refuse_movable();
                 control.give_back();
             }
@@ -86,7 +63,7 @@ pub(super) async fn finish(core: &Arc<Core>, part: Part<'_>) {
     if let Part::Node = part {
         core.close_registry();
     }
-    core.cluster.iter().for_each(|cluster| cluster.kinds.remove(part));
+    core.joined().iter().for_each(|cluster| cluster.kinds.remove(part));
     activation::hand_over(core, part, false).await;
 }
 
@@ -112,7 +89,7 @@ pub(super) fn reap_stuck(core: &Arc<Core>, application: Option<String>) -> TaskH
                 };
                 let timeout = control.stop_timeout().max(STOP_TIMEOUT);
                 let is_overdue = clock.now() >= since.max(began) + timeout + grace;
-                if is_overdue && control.is_running() && part.ends(control) && !is_supervisor(&*cell) {
+                if is_overdue && control.is_running() && ends_with(control, part) && !control.is_supervisor() {
                     shared.warn(&format!("{} did not stop within {timeout:?}, and is killed", control.address()));
                     cell.retire();
                 }
@@ -166,4 +143,10 @@ async fn finish_queued(core: &Core, cells: Vec<Arc<dyn AnyCell>>) -> bool {
         clock.sleep(POLL).await;
     }
     false
+}
+
+/// Whether an actor ends with a part. One without a supervisor may outlast its application.
+fn ends_with(control: &Control, part: Part<'_>) -> bool {
+    (control.core.is_stopping() || control.is_virtual() || control.place().is_some())
+        && part.has(control.scope().as_deref())
 }

@@ -7,7 +7,6 @@ use cairn_model::error::{AuthReject, KvReject, Reject};
 use cairn_model::limits::ACTOR_REASON_BYTES_MAX;
 use cairn_model::proto::v1::{ActorExit, ActorFailure, actor_exit, actor_failure};
 
-use super::Monitor;
 use crate::client::ClientError;
 
 /// Why a call did not succeed.
@@ -274,3 +273,7 @@ fn cut(mut text: String, most: usize) -> String {
     text.truncate(text.floor_char_boundary(most));
     text
 }
+
+/// Identifies a monitor of one actor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Monitor(pub(super) u64);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use cairn_model::proto::v1::CheckStatus;
 use cairn_model::time::Monotonic;
 
-use super::application::Scope;
 use super::lock;
+use super::scope::Scope;
 use super::system::Core;
 
 /// An unready node gets no further attempt, so a failure must expire.

@@ -10,13 +10,13 @@ use std::time::Duration;
 use cairn_model::limits::MAILBOX_MESSAGES;
 use cairn_model::time::Monotonic;
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use super::cell::{AnyCell, Cell, Control};
 use super::context::{Accepted, Owned};
 use super::mailbox::{Envelope, Manner, Origin, Popped};
 use super::stuck::HandlerTimer;
-use super::supervisor::standby::Standby;
 use super::system::Core;
 use super::{Actor, ActorError, Context, Error, ErrorKind, Exit, Next};
 
@@ -90,9 +90,14 @@ pub(super) fn start<A: Actor>(cell: Arc<Cell<A>>, actor: A, owned: Option<Box<Ow
 }
 
 /// How a life gets its actor.
-pub(super) enum Beginning<A> {
+pub(super) enum Beginning<A: Actor> {
     Now(Box<A>),
-    Standby(Box<Standby<A>>),
+    Later(Box<dyn LateStart<A>>),
+}
+
+/// A start that has to wait before it creates the actor and runs its start hook.
+pub(super) trait LateStart<A: Actor>: Send {
+    fn start(self: Box<Self>, context: &mut Context<A>) -> BoxFuture<'_, Result<Box<A>, Exit>>;
 }
 
 pub(super) fn begin<A: Actor>(cell: Arc<Cell<A>>, actor: Beginning<A>, owned: Option<Box<Owned<A>>>) {
@@ -179,7 +184,7 @@ async fn live<A: Actor>(beginning: Beginning<A>, context: &mut Context<A>) -> Ex
             let outcome = Box::pin(actor.started(context)).await;
             outcome.map(|()| actor).map_err(Exit::failed)
         }
-        Beginning::Standby(standby) => Box::pin(standby.start(context)).await,
+        Beginning::Later(late) => late.start(context).await,
     };
     let mut actor = match started {
         Ok(actor) => actor,

@@ -11,9 +11,9 @@ use cairn_model::limits::MAILBOX_MESSAGES;
 use cairn_model::time::Monotonic;
 use tokio::sync::{Semaphore, SemaphorePermit, TryAcquireError};
 
-use super::cluster::lease::Lease;
 use super::facet::AnyFacet;
-use super::remote::inlet::Delivery;
+use super::inlet::Delivery;
+use super::lease::Lease;
 use super::reply::Responder;
 use super::{Actor, Down, Exit, lock};
 

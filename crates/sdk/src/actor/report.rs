@@ -45,33 +45,18 @@ impl System {
 }
 
 impl Core {
-    pub(super) fn troubles(&self) -> Vec<String> {
-        let mut troubles = self.applications.troubles();
-        troubles.extend(self.failed_starts().into_iter().map(|(_, it)| it.failure));
-        if self.is_stopping() {
-            troubles.push("the node is shutting down".into());
-        } else if let Some(cluster) = &self.cluster {
-            match cluster.registration() {
-                Ok(registration) if registration.lease.holds(&*self.io.clock) => {}
-                Ok(_) => troubles.push("the node cannot renew its lease".into()),
-                Err(error) => troubles.push(error.to_string()),
-            }
-        }
-        troubles
-    }
-
     pub(super) fn report(&self) -> NodeReport {
-        let registration = self.cluster.as_ref().and_then(|cluster| cluster.registration().ok());
+        let registration = self.joined().and_then(|cluster| cluster.registration().ok());
         let process = self.io.spawn.process();
-        let mut applications = self.applications.statuses();
+        let mut applications = self.applications().statuses();
         for (name, check) in self.failed_starts() {
             applications.iter_mut().filter(|it| it.name == name).for_each(|it| it.checks.push(check.clone()));
         }
         NodeReport {
             name: self.name.to_string(),
             incarnation: registration.as_ref().map_or(0, |it| it.incarnation),
-            address: self.cluster.as_ref().map(|cluster| cluster.address.to_string()).unwrap_or_default(),
-            kinds: self.cluster.as_ref().map(|cluster| cluster.kinds.names()).unwrap_or_default(),
+            address: self.joined().map(|cluster| cluster.address.to_string()).unwrap_or_default(),
+            kinds: self.joined().map(|cluster| cluster.kinds.names()).unwrap_or_default(),
             quick_kinds: Vec::new(),
             quick_kinds_with_state: Vec::new(),
             takes_trials: true,
@@ -111,7 +96,7 @@ impl Core {
             "Messages that were accepted and dropped",
             ConstCounter::new(report.dead_letters),
         );
-        let failures = self.cluster.as_ref().map_or(0, |cluster| cluster.kinds.failures());
+        let failures = self.joined().map_or(0, |cluster| cluster.kinds.failures());
         registry.register(
             "activation_failures",
             "Activations whose factory or start hook failed",

@@ -1,63 +1,21 @@
 //! The end of an actor node: a graceful shutdown, or a halt like a crash.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-
-use cairn_model::io::TaskHandle;
-use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, Shared};
-use tokio::sync::Notify;
 
 use super::cell::{AnyCell, KILL_PATIENCE};
 use super::cluster::registration;
-use super::drain::{self, Part};
+use super::drain;
 use super::life::STOP_TIMEOUT;
 use super::mailbox::Manner;
+use super::scope::Part;
 use super::system::Core;
-use super::{ActorError, Error, Exit, System, application, lock, until};
+use super::{Error, Exit, System, application, lock};
 
 /// How long a shutdown waits for messages and exits to reach other nodes.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 const FLUSH_POLL: Duration = Duration::from_millis(5);
-/// How long a start function or hook may go on while a stop waits for it.
-pub(super) const START_GRACE: Duration = Duration::from_secs(1);
-
-pub(super) struct Ending {
-    signal: Shared<BoxFuture<'static, ()>>,
-    is_stopping: AtomicBool,
-    is_halted: AtomicBool,
-    has_drained: AtomicBool,
-    /// Why the node has shut itself down.
-    failure: Mutex<Option<Error>>,
-    halted: Notify,
-    /// Notified when the node or an application is to stop.
-    pub(super) stop_wanted: Notify,
-    /// The node's own tasks.
-    tasks: Mutex<Vec<TaskHandle>>,
-    /// Root supervisors outside applications, in the order of their starts.
-    roots: Mutex<Vec<Weak<dyn AnyCell>>>,
-}
-
-impl Ending {
-    pub(super) fn new(signal: Option<BoxFuture<'static, ()>>) -> Self {
-        let signal = signal.unwrap_or_else(|| Box::pin(std::future::pending())).shared();
-        let (is_stopping, is_halted, failure, halted, stop_wanted, tasks, roots) = Default::default();
-        Self { signal, has_drained: false.into(), is_stopping, is_halted, failure, halted, stop_wanted, tasks, roots }
-    }
-
-    /// Whether the whole node has been through `drain::begin`.
-    pub(super) fn has_drained(&self) -> bool {
-        self.has_drained.load(Ordering::Acquire)
-    }
-
-    pub(super) fn add_root(&self, cell: Arc<dyn AnyCell>) {
-        let mut roots = lock(&self.roots);
-        roots.retain(|root| root.strong_count() > 0);
-        roots.push(Arc::downgrade(&cell));
-    }
-}
-
 /// Halts a node when it is dropped.
 pub struct Owner(Option<System>);
 
@@ -126,35 +84,6 @@ impl System {
 }
 
 impl Core {
-    pub(super) fn is_stopping(&self) -> bool {
-        self.ending.is_stopping.load(Ordering::Acquire)
-    }
-
-    pub(super) fn is_halted(&self) -> bool {
-        self.ending.is_halted.load(Ordering::Acquire)
-    }
-
-    pub(super) async fn halted(&self) {
-        until(&self.ending.halted, || self.is_halted().then_some(())).await;
-    }
-
-    /// Resolves when a start must give way to the stop of the node, or of its application.
-    pub(super) async fn interruption(&self, application: Option<&str>) -> ActorError {
-        let is_wanted = || self.is_stopping() || application.is_some_and(|it| self.applications.is_interrupted(it));
-        until(&self.ending.stop_wanted, || is_wanted().then_some(())).await;
-        self.io.clock.sleep(START_GRACE).await;
-        ActorError::new("interrupted by a stop")
-    }
-
-    /// Runs a task until the node halts.
-    pub(super) fn own(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let task = self.io.spawn.spawn(name, Box::pin(task));
-        let mut tasks = lock(&self.ending.tasks);
-        if !self.is_halted() {
-            tasks.push(task);
-        }
-    }
-
     pub(super) fn begin_shutdown(self: &Arc<Self>, failure: Option<Error>) {
         if !self.ending.is_stopping.swap(true, Ordering::AcqRel) {
             *lock(&self.ending.failure) = failure;
@@ -172,9 +101,9 @@ impl Core {
         let tasks = std::mem::take(&mut *lock(&self.ending.tasks));
         drop(tasks);
         // Before the actors end: other nodes must not hear of that.
-        self.cluster.iter().for_each(|cluster| cluster.halt(self));
+        self.joined().iter().for_each(|cluster| cluster.halt(self));
         self.close_registry().iter().for_each(|cell| cell.abandon());
-        self.applications.clear();
+        self.applications().clear();
         self.dead_letters.set_hook(None);
         self.nudger.close();
         self.ending.halted.notify_waiters();
@@ -194,7 +123,7 @@ async fn shut_down(core: Arc<Core>) {
     stop_cells(&core, core.cells().into_iter().filter(|cell| !cell.control().is_virtual()).collect()).await;
     drain::finish(&core, Part::Node).await;
     stop_cells(&core, core.cells()).await;
-    if let Some(cluster) = &core.cluster {
+    if let Some(cluster) = core.joined() {
         let began = clock.now();
         // What a receiver has, it handles without this node. What is unsent would be lost.
         let limit = || if cluster.may_send_more(&core) { STOP_TIMEOUT } else { FLUSH_TIMEOUT };

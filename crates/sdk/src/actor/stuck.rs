@@ -11,7 +11,6 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::cell::{AnyCell, Control};
-use super::supervisor::is_supervisor;
 use super::system::Core;
 use super::{Exit, life, lock};
 
@@ -142,7 +141,8 @@ impl HandlerTimer {
 
 /// The hooks of children and of virtual actors have time limits, and a supervisor waits only for those.
 fn is_bounded_elsewhere(cell: &dyn AnyCell) -> bool {
-    is_supervisor(cell) || cell.is_in_hook() && (cell.control().is_virtual() || cell.control().place().is_some())
+    cell.control().is_supervisor()
+        || cell.is_in_hook() && (cell.control().is_virtual() || cell.control().place().is_some())
 }
 
 fn list(cell: &dyn AnyCell) -> TaskHandle {

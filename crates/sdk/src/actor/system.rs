@@ -9,24 +9,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_model::error::{Repeats, lacks_subscriber};
-use cairn_model::ids::Address;
 use cairn_model::io::Io;
 use cairn_model::rules::actor::{ActorAddress, check_name};
 use cairn_model::time::Monotonic;
+use futures_util::future::BoxFuture;
 
-use super::application::Applications;
 use super::cell::{AnyCell, Cell};
-use super::cluster::Cluster;
 use super::dead_letter::DeadLetters;
+use super::ending::Ending;
 use super::failed_starts::FailedStarts;
-use super::options::Codec;
-use super::reference::Target;
 use super::reply::Nudger;
-use super::shutdown::Ending;
 use super::stuck::Stuck;
 use super::tracker::Totals;
-use super::{Actor, ActorRef, Error, ErrorKind, Metrics, Options, Remote, SystemBuilder, life, lock};
-use crate::client::Client;
+use super::{Actor, Error, ErrorKind, Metrics, Options, lock};
 
 /// An actor node: the `node` of `name@node`. Clones are handles to the same node, which runs until
 /// [`shutdown`](Self::shutdown) or the end of its runtime.
@@ -40,8 +35,8 @@ pub(super) struct Core {
     pub(super) timeout: Duration,
     pub(super) began: Monotonic,
     pub(super) nudger: Nudger,
-    pub(super) cluster: Option<Cluster>,
-    pub(super) applications: Applications,
+    pub(super) membership: Option<Box<dyn Membership>>,
+    pub(super) parts: Box<dyn Parts>,
     pub(super) totals: Totals,
     pub(super) ending: Ending,
     registry: Mutex<Registry>,
@@ -59,6 +54,39 @@ pub(super) struct Core {
     print: Option<fn(&str)>,
 }
 
+/// What a node's own actors need to know of its cluster. The layers that call the cluster use `Core::cluster`.
+pub(super) trait Membership: Any + Send + Sync {
+    /// The actor of this node that has a global name.
+    fn holder(&self, name: &str) -> Option<Arc<dyn AnyCell>>;
+    /// Whether an outbox of this node has letters for an address.
+    fn has_letters(&self, address: &ActorAddress) -> bool;
+    /// Runs `action` when the letters that this node has sent to itself are in their mailboxes.
+    fn after_own_letters(&self, core: &Arc<Core>, action: Box<dyn FnOnce() + Send>);
+    /// Whether each of these groups has a member.
+    fn have_members(&self, groups: &[String]) -> bool;
+}
+
+/// What the layers below applications need to know of a node's applications.
+pub(super) trait Parts: Any + Send + Sync {
+    /// Why they keep the node from being ready.
+    fn troubles(&self) -> Vec<String>;
+    /// Why they have failed. It is an error while one is starting, because that may still add actors.
+    fn failures(&self) -> Result<Vec<String>, Error>;
+    fn has_failing_check(&self) -> bool;
+    /// Whether a stop waits for an application's start.
+    fn is_interrupted(&self, name: &str) -> bool;
+}
+
+/// What a node is made of.
+pub(super) struct Settings {
+    pub(super) name: String,
+    pub(super) timeout: Duration,
+    pub(super) stop: Option<BoxFuture<'static, ()>>,
+    pub(super) print: Option<fn(&str)>,
+    pub(super) membership: Option<Box<dyn Membership>>,
+    pub(super) parts: Box<dyn Parts>,
+}
+
 #[derive(Default)]
 struct Registry {
     cells: BTreeMap<Arc<str>, Arc<dyn AnyCell>>,
@@ -66,80 +94,9 @@ struct Registry {
 }
 
 impl System {
-    /// Starts to configure a node; see [`SystemBuilder`].
-    pub fn builder(name: &str) -> SystemBuilder {
-        SystemBuilder::new(name)
-    }
-
     /// The node's name.
     pub fn name(&self) -> &str {
         &self.0.name
-    }
-
-    /// Where other nodes reach this one; `None` without a cluster.
-    pub fn address(&self) -> Option<&Address> {
-        self.0.cluster.as_ref().map(|cluster| &cluster.address)
-    }
-
-    /// A client of the node's cluster, for keys and tuples; `None` without a cluster.
-    pub fn client(&self) -> Option<Client> {
-        self.0.cluster.as_ref().map(|cluster| cluster.client.clone())
-    }
-
-    /// Spawns an actor that other nodes reach as `name@node`. An empty name stands for a generated one. Nothing is
-    /// committed.
-    ///
-    /// # Errors
-    /// `Taken` if the name is in use. `Invalid` unless it has up to 128 ASCII letters, digits and `- _ . :`.
-    /// `Unavailable` after a shutdown.
-    pub fn spawn<A: Remote>(&self, name: &str, actor: A) -> Result<ActorRef<A>, Error> {
-        self.spawn_with(name, actor, Options::new())
-    }
-
-    /// Spawns an actor with options; [`Options::local`] needs no serde.
-    ///
-    /// # Errors
-    /// See [`Self::spawn`].
-    pub fn spawn_with<A: Actor>(&self, name: &str, actor: A, options: Options<A>) -> Result<ActorRef<A>, Error> {
-        let cell = self.0.create(name, &options)?;
-        life::start(cell.clone(), actor, None);
-        Ok(ActorRef(Target::Local { cell, follows_name: false }))
-    }
-
-    /// A reference to whichever actor has an address, now or later:
-    ///
-    /// | address | actor |
-    /// |---|---|
-    /// | `name`, `name@node` | spawned on this node, or on that one |
-    /// | `name@global` | registered with [`Self::register_global`] |
-    /// | `kind/id` | virtual: activated by its first message |
-    ///
-    /// # Errors
-    /// The address is malformed. That no actor has it is reported by the first call, or without a cluster here.
-    pub fn actor<A: Remote>(&self, address: &str) -> Result<ActorRef<A>, Error> {
-        let parsed = ActorAddress::parse(address, Some(&self.0.name)).map_err(Error::invalid)?;
-        if let ActorAddress::Named { name, node } = &parsed
-            && **node == *self.0.name
-        {
-            match self.local_actor(name) {
-                Err(_) if self.0.cluster.is_some() => {}
-                found => return found,
-            }
-        }
-        Ok(ActorRef(Target::Routed(self.0.cluster()?.outboxes.get(&self.0, parsed)?, Codec::JSON)))
-    }
-
-    /// A reference to an actor of this node, which need not be [`Remote`].
-    ///
-    /// # Errors
-    /// `NotFound` if no actor has the name; `Invalid` if it has another type.
-    pub fn local_actor<A: Actor>(&self, name: &str) -> Result<ActorRef<A>, Error> {
-        let found = self.0.find(name).ok_or_else(|| self.0.no_actor(name))?;
-        let wrong = || {
-            let (has, wanted) = (found.describe().r#type, std::any::type_name::<A>());
-            Error::invalid(format!("{} is a {has}, not a {wanted}", found.control().address()))
-        };
-        Ok(ActorRef(Target::Local { cell: Core::typed(found.clone()).ok_or_else(wrong)?, follows_name: true }))
     }
 
     /// Waits on the node's clock, which is virtual in a simulation.
@@ -149,9 +106,9 @@ impl System {
 }
 
 impl Core {
-    pub(super) fn new(io: Io, settings: SystemBuilder, cluster: Option<Cluster>) -> Arc<Self> {
+    pub(super) fn new(io: Io, settings: Settings) -> Arc<Self> {
         let began = io.clock.now();
-        let (nudger, applications, totals, registry, numbers, dead_letters) = Default::default();
+        let (nudger, totals, registry, numbers, dead_letters) = Default::default();
         Arc::new(Self {
             salt: io.rng.draw(&settings.name, began.as_nanos(), 0) as u32,
             name: settings.name.into(),
@@ -159,8 +116,8 @@ impl Core {
             timeout: settings.timeout,
             began,
             nudger,
-            cluster,
-            applications,
+            membership: settings.membership,
+            parts: settings.parts,
             totals,
             ending: Ending::new(settings.stop),
             registry,
@@ -173,10 +130,6 @@ impl Core {
             warnings: Repeats::new(),
             print: settings.print,
         })
-    }
-
-    pub(super) fn cluster(&self) -> Result<&Cluster, Error> {
-        self.cluster.as_ref().ok_or_else(|| Error::invalid(format!("node {} was started without a cluster", self.name)))
     }
 
     /// A number that this node has not used before, from 1.
@@ -250,7 +203,7 @@ impl Core {
     pub(super) fn resolve(&self, address: &ActorAddress) -> Option<Arc<dyn AnyCell>> {
         match address {
             ActorAddress::Named { name, node } => (**node == *self.name).then(|| self.find(name))?,
-            ActorAddress::Global(name) => self.cluster.as_ref()?.registration().ok()?.names.holder(name),
+            ActorAddress::Global(name) => self.membership.as_ref()?.holder(name),
             ActorAddress::Virtual { .. } => self.find(&address.to_string()),
         }
     }

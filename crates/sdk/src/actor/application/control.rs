@@ -5,6 +5,7 @@
 //!                  └────────────┴──(an error, or the root supervisor gives up)──► failed ──► starting …
 //! ```
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -17,11 +18,13 @@ use cairn_model::rules::actor::check_name;
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
-use super::{Application, Check, Provided, Scope, Setup};
+use super::{Application, Check, Provided, Setup};
 use crate::actor::cluster::activation;
-use crate::actor::drain::{self, Part};
+use crate::actor::drain;
 use crate::actor::life::{START_TIMEOUT, contain};
-use crate::actor::system::Core;
+use crate::actor::scope::Part;
+use crate::actor::scope::Scope;
+use crate::actor::system::{Core, Parts};
 use crate::actor::{Error, ErrorKind, SupervisorRef, System, lock};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,7 +91,7 @@ impl System {
     /// # Errors
     /// `Taken` if the name is known. `Invalid` for a bad name, or if it closes a cycle of dependencies.
     pub fn add_application(&self, application: Application) -> Result<(), Error> {
-        self.0.applications.add(application)
+        self.0.applications().add(application)
     }
 
     /// Starts an application after its dependencies, and returns those that it has started, in order. It continues if
@@ -104,7 +107,7 @@ impl System {
     #[doc(hidden)]
     pub async fn start_release(&self, mut names: Vec<String>) -> Result<(), Error> {
         while let Err(error) = self.start_applications(names.clone()).await {
-            let entries = lock(&self.0.applications.entries);
+            let entries = lock(&self.0.applications().entries);
             let count = names.len();
             names.retain(|user| !entries.iter().any(|(name, it)| it.was_stopped && needs(&entries, user, name)));
             if names.len() == count {
@@ -126,11 +129,11 @@ impl System {
     /// `NotFound` if it is unknown.
     pub async fn stop_application(&self, name: &str) -> Result<Vec<String>, Error> {
         let (core, name) = (self.0.clone(), name.to_owned());
-        core.applications.change(&name, |entry| entry.was_stopped = true);
-        let was_starting = core.applications.interrupt_start(&name);
+        core.applications().change(&name, |entry| entry.was_stopped = true);
+        let was_starting = core.applications().interrupt_start(&name);
         core.ending.stop_wanted.notify_waiters();
         in_turn(&self.0, async move {
-            plan(&lock(&core.applications.entries), &name, &mut Vec::new(), &mut Vec::new(), false)?;
+            plan(&lock(&core.applications().entries), &name, &mut Vec::new(), &mut Vec::new(), false)?;
             let mut stopped = stop_with_dependents(&core, &name, ApplicationState::Stopped).await;
             stopped.extend((was_starting && !stopped.contains(&name)).then_some(name));
             Ok(stopped)
@@ -145,7 +148,7 @@ impl System {
     /// `Failed` if a check fails. `Unavailable` if the application is not running. `NotFound` for any other name.
     pub async fn check_dependency(&self, name: &str) -> Result<(), Error> {
         let mut found = Vec::new();
-        for (application, entry) in &*lock(&self.0.applications.entries) {
+        for (application, entry) in &*lock(&self.0.applications().entries) {
             if application == name && entry.state != ApplicationState::Running {
                 return Err(Error::unavailable(format!("application {name} is {}", entry.state)));
             }
@@ -169,7 +172,7 @@ impl System {
                     format!("check {} of {application} fails: {}", result.name, result.failure),
                 ));
             }
-            self.0.applications.change(application, |entry| {
+            self.0.applications().change(application, |entry| {
                 entry.checks.iter_mut().filter(|it| it.name == result.name).for_each(|it| it.clone_from(&result));
             });
         }
@@ -178,7 +181,49 @@ impl System {
 
     /// The state of an application; `None` if it is unknown.
     pub fn application_state(&self, name: &str) -> Option<ApplicationState> {
-        lock(&self.0.applications.entries).get(name).map(|entry| entry.state.clone())
+        lock(&self.0.applications().entries).get(name).map(|entry| entry.state.clone())
+    }
+}
+
+impl Core {
+    pub(in crate::actor) fn applications(&self) -> &Applications {
+        (&*self.parts as &dyn Any).downcast_ref().expect("the builder has set these parts")
+    }
+}
+
+impl Parts for Applications {
+    fn troubles(&self) -> Vec<String> {
+        let mut troubles = Vec::new();
+        for (name, entry) in &*lock(&self.entries) {
+            match &entry.state {
+                ApplicationState::Stopped | ApplicationState::Running => {}
+                ApplicationState::Failed(why) => troubles.push(format!("application {name} failed: {why}")),
+                state => troubles.push(format!("application {name} is {state}")),
+            }
+            let failing = entry.checks.iter().filter(|check| !check.failure.is_empty());
+            troubles.extend(failing.map(|check| format!("check {} of {name} fails: {}", check.name, check.failure)));
+        }
+        troubles
+    }
+
+    fn failures(&self) -> Result<Vec<String>, Error> {
+        let mut failures = Vec::new();
+        for (name, entry) in &*lock(&self.entries) {
+            match &entry.state {
+                ApplicationState::Stopped | ApplicationState::Running => {}
+                ApplicationState::Failed(why) => failures.push(format!("application {name} failed: {why}")),
+                state => return Err(Error::unavailable(format!("application {name} is {state}"))),
+            }
+        }
+        Ok(failures)
+    }
+
+    fn has_failing_check(&self) -> bool {
+        lock(&self.entries).values().flat_map(|entry| &entry.checks).any(|check| !check.failure.is_empty())
+    }
+
+    fn is_interrupted(&self, name: &str) -> bool {
+        self.change(name, |entry| entry.is_interrupted).unwrap_or(false)
     }
 }
 
@@ -211,37 +256,6 @@ impl Applications {
         plan(&entries, &name, &mut Vec::new(), &mut Vec::new(), false).inspect_err(|_| drop(entries.remove(&name)))
     }
 
-    pub(in crate::actor) fn troubles(&self) -> Vec<String> {
-        let mut troubles = Vec::new();
-        for (name, entry) in &*lock(&self.entries) {
-            match &entry.state {
-                ApplicationState::Stopped | ApplicationState::Running => {}
-                ApplicationState::Failed(why) => troubles.push(format!("application {name} failed: {why}")),
-                state => troubles.push(format!("application {name} is {state}")),
-            }
-            let failing = entry.checks.iter().filter(|check| !check.failure.is_empty());
-            troubles.extend(failing.map(|check| format!("check {} of {name} fails: {}", check.name, check.failure)));
-        }
-        troubles
-    }
-
-    /// Why applications have failed. It is an error while one is starting, because that may still add actors.
-    pub(in crate::actor) fn failures(&self) -> Result<Vec<String>, Error> {
-        let mut failures = Vec::new();
-        for (name, entry) in &*lock(&self.entries) {
-            match &entry.state {
-                ApplicationState::Stopped | ApplicationState::Running => {}
-                ApplicationState::Failed(why) => failures.push(format!("application {name} failed: {why}")),
-                state => return Err(Error::unavailable(format!("application {name} is {state}"))),
-            }
-        }
-        Ok(failures)
-    }
-
-    pub(in crate::actor) fn has_failing_check(&self) -> bool {
-        lock(&self.entries).values().flat_map(|entry| &entry.checks).any(|check| !check.failure.is_empty())
-    }
-
     pub(in crate::actor) fn statuses(&self) -> Vec<ApplicationStatus> {
         let status = |Entry { spec, state, checks, running, .. }: &Entry| ApplicationStatus {
             name: spec.name.clone(),
@@ -271,10 +285,6 @@ impl Applications {
             return entries.get(name).is_some_and(|entry| entry.state != ApplicationState::Stopped);
         }
         false
-    }
-
-    pub(in crate::actor) fn is_interrupted(&self, name: &str) -> bool {
-        self.change(name, |entry| entry.is_interrupted).unwrap_or(false)
     }
 
     /// `None` after a halt.
@@ -330,14 +340,14 @@ async fn in_turn<T: Send + 'static>(
 ) -> Result<T, Error> {
     let ((sender, outcome), shared) = (oneshot::channel(), core.clone());
     core.detach("application", async move {
-        let _turn = shared.applications.turn.lock().await;
+        let _turn = shared.applications().turn.lock().await;
         let _ = sender.send(if shared.is_stopping() { Err(shared.stopping()) } else { change.await });
     });
     outcome.await.unwrap_or_else(|_| Err(core.stopping()))
 }
 
 async fn start(core: &Arc<Core>, names: &[String]) -> Result<Vec<String>, Error> {
-    let (all, mut order) = (&core.applications, Vec::new());
+    let (all, mut order) = (core.applications(), Vec::new());
     names.iter().try_for_each(|name| plan(&lock(&all.entries), name, &mut Vec::new(), &mut order, true))?;
     order.retain(|name| all.change(name, |entry| entry.running.is_none()).unwrap_or(false));
     for name in &order {
@@ -357,7 +367,7 @@ async fn start(core: &Arc<Core>, names: &[String]) -> Result<Vec<String>, Error>
 }
 
 async fn start_one(core: &Arc<Core>, name: &str) -> Result<(), Error> {
-    let all = &core.applications;
+    let all = core.applications();
     let spec = all.change(name, |entry| entry.spec.clone()).filter(|_| !core.is_stopping());
     let spec = spec.ok_or_else(|| core.stopping())?;
     let mut scope = Scope { application: name.into(), ..Scope::default() };
@@ -384,7 +394,7 @@ async fn start_one(core: &Arc<Core>, name: &str) -> Result<(), Error> {
     let scope = Arc::new(scope);
     // The tree takes calls before the kinds are registered, and may pass them on.
     let names = kinds.iter().map(|(kind, _)| kind.clone()).collect();
-    let _expected = core.cluster.as_ref().map(|cluster| cluster.kinds.expect(names));
+    let _expected = core.joined().map(|cluster| cluster.kinds.expect(names));
     let (number, root) = (core.number(), tree.start(core, Some(scope.clone())).await?);
     let results = run_checks(core, &checks).await;
     let watcher = watch(core.clone(), spec.clone(), (number, root.clone()), checks.clone());
@@ -426,7 +436,7 @@ async fn watch(
         while !checks.is_empty() {
             core.io.clock.sleep(spec.check_interval).await;
             let results = run_checks(&core, &checks).await;
-            core.applications.change(&spec.name, |entry| entry.checks = results);
+            core.applications().change(&spec.name, |entry| entry.checks = results);
         }
         std::future::pending().await
     };
@@ -438,9 +448,9 @@ async fn watch(
     let shared = core.clone();
     // This task ends when the application is stopped.
     core.detach("application", async move {
-        let _turn = shared.applications.turn.lock().await;
+        let _turn = shared.applications().turn.lock().await;
         let is_same = |entry: &mut Entry| entry.running.as_ref().is_some_and(|running| running.number == number);
-        if shared.applications.change(&spec.name, is_same) == Some(true) {
+        if shared.applications().change(&spec.name, is_same) == Some(true) {
             let why = format!("its supervisor {exit}");
             shared.warn(&format!("application {} failed: {why}", spec.name));
             stop_with_dependents(&shared, &spec.name, ApplicationState::Failed(why)).await;
@@ -449,13 +459,13 @@ async fn watch(
 }
 
 async fn stop_with_dependents(core: &Arc<Core>, name: &str, state: ApplicationState) -> Vec<String> {
-    let stopped = core.applications.running(|entries, other| needs(entries, other, name));
+    let stopped = core.applications().running(|entries, other| needs(entries, other, name));
     for other in stopped.iter().filter(|other| *other != name).map(String::as_str).chain([name]) {
         let state = match &state {
             ApplicationState::Failed(why) if other != name => ApplicationState::Failed(format!("{name} failed: {why}")),
             state => state.clone(),
         };
-        let is_critical = core.applications.change(other, |entry| entry.spec.is_critical) == Some(true);
+        let is_critical = core.applications().change(other, |entry| entry.spec.is_critical) == Some(true);
         if let (ApplicationState::Failed(why), true) = (&state, is_critical) {
             core.begin_shutdown(Some(Error::new(ErrorKind::Failed, format!("application {other} failed: {why}"))));
         }
@@ -465,7 +475,7 @@ async fn stop_with_dependents(core: &Arc<Core>, name: &str, state: ApplicationSt
 }
 
 async fn stop_one(core: &Arc<Core>, name: &str, state: ApplicationState) {
-    let running = core.applications.change(name, |entry| {
+    let running = core.applications().change(name, |entry| {
         (entry.state, entry.is_interrupted) = (ApplicationState::Stopping, true);
         entry.running.take()
     });
@@ -479,12 +489,12 @@ async fn stop_one(core: &Arc<Core>, name: &str, state: ApplicationState) {
         root.stop().await;
         drain::finish(core, Part::Application(name)).await;
     }
-    core.applications.change(name, |entry| (entry.state, entry.checks) = (state, Vec::new()));
+    core.applications().change(name, |entry| (entry.state, entry.checks) = (state, Vec::new()));
 }
 
 pub(in crate::actor) async fn stop_all(core: &Arc<Core>) {
-    let _turn = core.applications.turn.lock().await;
-    for name in core.applications.running(|_, _| true) {
+    let _turn = core.applications().turn.lock().await;
+    for name in core.applications().running(|_, _| true) {
         stop_one(core, &name, ApplicationState::Stopped).await;
     }
 }

@@ -14,6 +14,7 @@ use serde_json::Value;
 pub use self::control::ApplicationState;
 pub(super) use self::control::{Applications, stop_all};
 use super::cluster::activation::{Kind, kind_of};
+use super::scope::Scope;
 use super::{Activation, ActorError, Options, Remote, Supervisor, System, lock};
 
 type Start = dyn Fn(Setup) -> BoxFuture<'static, Result<Supervisor, ActorError>> + Send + Sync;
@@ -90,20 +91,6 @@ impl Application {
     /// Sets how often its [checks](Setup::check) run, at least 10 ms apart; the default is 5 seconds.
     pub fn check_interval(self, interval: Duration) -> Self {
         Self { check_interval: interval.max(Duration::from_millis(10)), ..self }
-    }
-}
-
-/// The shared services that an application's actors see.
-#[derive(Clone, Default)]
-pub(super) struct Scope {
-    pub(super) application: String,
-    /// Only looked up: the order of type ids differs between builds.
-    services: BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>,
-}
-
-impl Scope {
-    pub(super) fn service<T: Any + Send + Sync>(&self) -> Option<Arc<T>> {
-        self.services.get(&TypeId::of::<T>())?.clone().downcast().ok()
     }
 }
 

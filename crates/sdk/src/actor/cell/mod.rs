@@ -20,13 +20,11 @@ use cairn_model::limits::MAILBOX_MESSAGES;
 use cairn_model::proto::v1::ActorStatus;
 use cairn_model::time::Monotonic;
 
-use super::application::Scope;
-use super::cluster::lease::Lease;
-use super::cluster::names::Tenure;
+use super::inlet::{Delivery, Inlet};
+use super::lease::Lease;
 use super::mailbox::{Envelope, Mailbox, Manner, Origin, Signal};
 use super::options::{Codec, Timeouts, on_node};
-use super::remote::fence;
-use super::remote::inlet::{Delivery, Inlet};
+use super::scope::Scope;
 use super::stuck::Awaited;
 use super::system::Core;
 use super::{Actor, ActorError, Down, Error, ErrorKind, Exit, Options, lock};
@@ -54,6 +52,7 @@ pub(super) struct Control {
 struct Status {
     is_running: bool,
     is_supervised: bool,
+    is_supervisor: bool,
     /// It takes no more routes.
     is_sealed: bool,
     refuses_movable: bool,
@@ -71,12 +70,27 @@ struct Ties {
     on_close: BTreeMap<Duty, Box<dyn FnOnce() + Send>>,
     /// Its name, and this child's place.
     supervisor: Option<(Arc<str>, u64)>,
+    /// Asks that supervisor to make this singleton a standby.
+    hand_over: Option<fn(&Control)>,
     scope: Option<Arc<Scope>>,
     stop_timeout: Option<Duration>,
     last_start: Option<Result<(), String>>,
     last_exit: Option<Exit>,
     /// The global names without which no further life starts.
     names: BTreeMap<String, Tenure>,
+}
+
+/// How an actor has come by a global name. That decides how it restarts after losing the name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tenure {
+    /// It never runs without the name.
+    Singleton,
+    /// Other code has registered it. It restarts when it has the name again.
+    Given,
+    /// It has registered itself, so it may know what to do without the name. It restarts when the cluster has answered.
+    Own,
+    /// That answer was `Taken`. If its start hook fails, its next life waits for the name.
+    Contested,
 }
 
 /// What a cell gives up when it closes.
@@ -408,9 +422,11 @@ impl dyn AnyCell {
     pub(super) fn down(self: &Arc<Self>, life: u64, down: Down) {
         let (me, control) = (self.clone(), self.control());
         let signal = move || me.signal(life, Signal::Down(down));
-        match self.has_codec() && control.has_local_letters() {
-            true => fence::after_messages(&control.core, &control.core.name, signal),
-            false => signal(),
+        match &control.core.membership {
+            Some(it) if self.has_codec() && control.has_local_letters() => {
+                it.after_own_letters(&control.core, Box::new(signal));
+            }
+            _ => signal(),
         }
     }
 

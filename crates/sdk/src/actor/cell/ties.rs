@@ -7,11 +7,10 @@ use std::time::Duration;
 use cairn_model::rules::actor::ActorAddress;
 use tokio::sync::oneshot;
 
-use super::{Control, Duty, Ties, Watcher};
-use crate::actor::application::Scope;
-use crate::actor::cluster::names::Tenure;
+use super::{Control, Duty, Tenure, Ties, Watcher};
+use crate::actor::inlet::{Inlet, Source};
 use crate::actor::life::STOP_TIMEOUT;
-use crate::actor::remote::inlet::{Inlet, Source};
+use crate::actor::scope::Scope;
 use crate::actor::{Exit, lock};
 
 impl Control {
@@ -113,6 +112,25 @@ impl Control {
         });
     }
 
+    pub(in crate::actor) fn mark_supervisor(&self) {
+        lock(&self.status).is_supervisor = true;
+    }
+
+    pub(in crate::actor) fn is_supervisor(&self) -> bool {
+        lock(&self.status).is_supervisor
+    }
+
+    pub(in crate::actor) fn on_hand_over(&self, hand_over: fn(&Self)) {
+        self.with_ties(|ties| ties.hand_over = Some(hand_over));
+    }
+
+    /// Has a singleton give its name to the node that has reserved it.
+    pub(in crate::actor) fn hand_over(&self) {
+        if let Some(hand_over) = self.if_tied(|ties| ties.hand_over) {
+            hand_over(self);
+        }
+    }
+
     pub(in crate::actor) fn set_traps_exits(&self, traps: bool) {
         lock(&self.status).traps_exits = traps;
     }
@@ -167,12 +185,12 @@ impl Control {
 
     /// Whether an outbox of this node has letters for it.
     pub(super) fn has_local_letters(&self) -> bool {
-        let Some(cluster) = &self.core.cluster else { return false };
+        let Some(membership) = &self.core.membership else { return false };
         let names: Vec<_> = self.with_names(|names| names.keys().cloned().map(ActorAddress::Global).collect());
         names
             .into_iter()
             .chain(ActorAddress::parse(&self.name, Some(&self.core.name)))
-            .any(|it| cluster.outboxes.has_letters(&it))
+            .any(|it| membership.has_letters(&it))
     }
 
     /// The keys of its links to an address.
@@ -224,7 +242,7 @@ impl Control {
 
     /// Gives back what is queued for its groups, if they all have other members.
     pub(in crate::actor) fn give_back(&self) {
-        let Some(cluster) = &self.core.cluster else { return };
+        let Some(membership) = &self.core.membership else { return };
         let (groups, inlets): (Vec<_>, Vec<_>) = self
             .if_tied(|ties| {
                 let groups = ties
@@ -234,7 +252,7 @@ impl Control {
                 Some((groups.collect(), ties.inlets.values().cloned().collect()))
             })
             .unwrap_or_default();
-        if !groups.is_empty() && cluster.directory.read(|cache| groups.iter().all(|it| cache.groups.contains_key(it))) {
+        if !groups.is_empty() && membership.have_members(&groups) {
             inlets.iter().for_each(|inlet| inlet.give_back());
         }
     }

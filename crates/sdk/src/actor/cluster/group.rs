@@ -19,10 +19,10 @@ use super::registration::Registration;
 use super::rotation::{Search, outbox};
 use super::{Cluster, publisher};
 use crate::actor::cell::{AnyCell, Control, Duty};
-use crate::actor::drain::Part;
 use crate::actor::options::Codec;
 use crate::actor::reference::{decode_reply, encode};
 use crate::actor::remote::outbox::{Letter, Outbox};
+use crate::actor::scope::Part;
 use crate::actor::system::Core;
 use crate::actor::{ActorRef, Error, Remote, System, life, lock};
 
@@ -119,7 +119,7 @@ impl<A: Remote> Group<A> {
 
     /// The members' addresses, sorted.
     pub fn members(&self) -> Vec<String> {
-        let Some(cluster) = &self.core.cluster else { return Vec::new() };
+        let Some(cluster) = self.core.joined() else { return Vec::new() };
         cluster.directory.read(|cache| cache.groups.get(&*self.name).into_iter().flatten().cloned().collect())
     }
 
@@ -241,7 +241,7 @@ async fn await_view(core: &Core, group: &str, address: &str, is_member: bool) ->
 
 /// Takes the members that are about to stop out of the directory, and waits until the cluster has committed that.
 pub(in crate::actor) async fn withdraw(core: &Core, part: Part<'_>) {
-    let Some(cluster) = &core.cluster else { return };
+    let Some(cluster) = core.joined() else { return };
     let (registration, mut releases) = (cluster.registration(), Vec::new());
     for ((group, name), membership) in lock(&cluster.memberships.0).iter_mut() {
         if core.find(name).is_some_and(|cell| part.has(cell.control().scope().as_deref())) {
@@ -254,7 +254,7 @@ pub(in crate::actor) async fn withdraw(core: &Core, part: Part<'_>) {
 
 /// Takes an actor's memberships out of the directory, or has [`republish`] bring them back.
 pub(in crate::actor) fn set_standby(control: &Control, is_standby: bool) {
-    let Some(cluster) = &control.core.cluster else { return };
+    let Some(cluster) = control.core.joined() else { return };
     let registration = cluster.registration().ok().filter(|_| is_standby);
     for ((group, name), membership) in lock(&cluster.memberships.0).iter_mut().filter(|(key, _)| key.1 == control.name)
     {
@@ -265,7 +265,7 @@ pub(in crate::actor) fn set_standby(control: &Control, is_standby: bool) {
 
 /// The addresses of this node's members that [`withdraw`] has taken out.
 pub(super) fn withdrawn(core: &Core, group: &str) -> Vec<String> {
-    let Some(cluster) = &core.cluster else { return Vec::new() };
+    let Some(cluster) = core.joined() else { return Vec::new() };
     let all = lock(&cluster.memberships.0);
     let own = all.range((group.into(), "".into())..).take_while(|(key, _)| key.0 == group);
     own.filter(|(_, it)| it.is_withdrawn && !it.is_standby)
@@ -275,7 +275,7 @@ pub(super) fn withdrawn(core: &Core, group: &str) -> Vec<String> {
 
 fn publish(core: &Arc<Core>, registration: &Registration, key: Key) -> oneshot::Receiver<Result<(), Error>> {
     let ((sender, outcome), shared, serial) = (oneshot::channel(), core.clone(), registration.serial);
-    let Some(cluster) = &core.cluster else { return outcome };
+    let Some(cluster) = core.joined() else { return outcome };
     // Under the lock, so that a release cannot pass the claim.
     let mut memberships = lock(&cluster.memberships.0);
     match memberships.get_mut(&key) {
@@ -283,7 +283,7 @@ fn publish(core: &Arc<Core>, registration: &Registration, key: Key) -> oneshot::
         Some(membership) => {
             membership.serial = serial;
             registration.publisher.claim(claim_of(Kind::Member, &key.0, &key.1), move |result| {
-                let Some(cluster) = &shared.cluster else { return };
+                let Some(cluster) = shared.joined() else { return };
                 let mut memberships = lock(&cluster.memberships.0);
                 let is_kept = memberships.get_mut(&key).is_some_and(|membership| {
                     membership.has_joined |= result.is_ok();
@@ -304,7 +304,7 @@ fn publish(core: &Arc<Core>, registration: &Registration, key: Key) -> oneshot::
 }
 
 fn remove(core: &Core, key: &Key) {
-    let Some(cluster) = &core.cluster else { return };
+    let Some(cluster) = core.joined() else { return };
     let (registration, mut memberships) = (cluster.registration(), lock(&cluster.memberships.0));
     memberships.remove(key);
     drop(registration.map(|registration| registration.publisher.release(claim_of(Kind::Member, &key.0, &key.1))));

@@ -3,19 +3,19 @@
 pub(super) mod activation;
 pub(super) mod directory;
 pub(super) mod group;
-pub(super) mod lease;
 pub(super) mod names;
 mod publisher;
 pub(super) mod registration;
 pub(super) mod rotation;
-pub(super) mod saved;
 mod trial;
 
+use std::any::Any;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_model::ids::Address;
+use cairn_model::rules::actor::ActorAddress;
 use tokio::sync::Notify;
 
 use self::activation::Kinds;
@@ -23,11 +23,12 @@ use self::directory::Directory;
 use self::group::Memberships;
 use self::registration::Registration;
 use self::rotation::Turns;
-use super::drain::Part;
-use super::remote::fence::Fences;
+use super::cell::AnyCell;
+use super::remote::fence::{self, Fences};
 use super::remote::outbox::Outboxes;
-use super::system::Core;
-use super::{Burst, Error, ErrorKind, SystemBuilder, lock, until};
+use super::scope::Part;
+use super::system::{Core, Membership};
+use super::{Burst, Error, ErrorKind, System, lock, until};
 use crate::client::Client;
 
 /// What outlasts the node's incarnations.
@@ -59,9 +60,15 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(client: Client, address: Address, certificate: String, settings: &SystemBuilder) -> Self {
+    pub(super) fn new(
+        client: Client,
+        address: Address,
+        certificate: String,
+        heartbeat: Duration,
+        max_connections: usize,
+        task: u64,
+    ) -> Self {
         let (directory, outboxes, searches, kinds, memberships, current, denial, registered) = Default::default();
-        let (heartbeat, max_connections) = (settings.heartbeat, settings.max_connections);
         Self {
             client,
             address,
@@ -77,7 +84,7 @@ impl Cluster {
             denial,
             registered,
             is_reached: AtomicBool::new(false),
-            task: settings.task,
+            task,
             trial: tokio::sync::Mutex::default(),
             turns: Turns::default(),
             fences: Fences::default(),
@@ -133,5 +140,62 @@ impl Cluster {
         self.outboxes.fail_all(&core.stopping());
         self.kinds.remove(Part::Node);
         self.fences.clear();
+    }
+}
+
+impl Membership for Cluster {
+    fn holder(&self, name: &str) -> Option<Arc<dyn AnyCell>> {
+        self.registration().ok()?.names.holder(name)
+    }
+
+    fn has_letters(&self, address: &ActorAddress) -> bool {
+        self.outboxes.has_letters(address)
+    }
+
+    fn after_own_letters(&self, core: &Arc<Core>, action: Box<dyn FnOnce() + Send>) {
+        fence::after_messages(core, &core.name, action);
+    }
+
+    fn have_members(&self, groups: &[String]) -> bool {
+        self.directory.read(|cache| groups.iter().all(|it| cache.groups.contains_key(it)))
+    }
+}
+
+impl Core {
+    /// The node's cluster, unless it was started without one.
+    pub(super) fn joined(&self) -> Option<&Cluster> {
+        (self.membership.as_deref()? as &dyn Any).downcast_ref()
+    }
+
+    pub(super) fn cluster(&self) -> Result<&Cluster, Error> {
+        self.joined().ok_or_else(|| Error::invalid(format!("node {} was started without a cluster", self.name)))
+    }
+
+    /// Why the node is not ready.
+    pub(super) fn troubles(&self) -> Vec<String> {
+        let mut troubles = self.parts.troubles();
+        troubles.extend(self.failed_starts().into_iter().map(|(_, it)| it.failure));
+        if self.is_stopping() {
+            troubles.push("the node is shutting down".into());
+        } else if let Some(cluster) = self.joined() {
+            match cluster.registration() {
+                Ok(registration) if registration.lease.holds(&*self.io.clock) => {}
+                Ok(_) => troubles.push("the node cannot renew its lease".into()),
+                Err(error) => troubles.push(error.to_string()),
+            }
+        }
+        troubles
+    }
+}
+
+impl System {
+    /// Where other nodes reach this one; `None` without a cluster.
+    pub fn address(&self) -> Option<&Address> {
+        self.0.joined().map(|cluster| &cluster.address)
+    }
+
+    /// A client of the node's cluster, for keys and tuples; `None` without a cluster.
+    pub fn client(&self) -> Option<Client> {
+        self.0.joined().map(|cluster| cluster.client.clone())
     }
 }

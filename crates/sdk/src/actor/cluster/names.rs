@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::publisher::{self, Publisher, claim_of};
 use super::registration::Registration;
-use crate::actor::cell::{AnyCell, Duty};
+use crate::actor::cell::{AnyCell, Duty, Tenure};
 use crate::actor::mailbox::Manner;
 use crate::actor::system::Core;
 use crate::actor::{ActorRef, Error, ErrorKind, Exit, Remote, System, life, lock};
@@ -17,19 +17,6 @@ use crate::actor::{ActorRef, Error, ErrorKind, Exit, Remote, System, life, lock}
 /// The names that one incarnation holds or has asked for.
 #[derive(Default)]
 pub(in crate::actor) struct Names(Mutex<BTreeMap<String, Held>>);
-
-/// How an actor has come by a global name. That decides how it restarts after losing the name.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::actor) enum Tenure {
-    /// It never runs without the name.
-    Singleton,
-    /// Other code has registered it. It restarts when it has the name again.
-    Given,
-    /// It has registered itself, so it may know what to do without the name. It restarts when the cluster has answered.
-    Own,
-    /// That answer was `Taken`. If its start hook fails, its next life waits for the name.
-    Contested,
-}
 
 struct Held {
     cell: Arc<dyn AnyCell>,

@@ -17,10 +17,10 @@ use cairn_model::proto::v1::{ChangeActors, ChangeActorsReply, PutActorNode, Remo
 use cairn_model::rules::actor::{DIRECTORY, NODES, SECRET_BYTES};
 
 use super::activation::{Activations, balance};
-use super::lease::Lease;
 use super::names::Names;
 use super::publisher::Publisher;
 use super::{Cluster, group, trial};
+use crate::actor::lease::Lease;
 use crate::actor::remote::callers::Callers;
 use crate::actor::remote::peer::Peers;
 use crate::actor::system::Core;
@@ -87,7 +87,7 @@ fn ttl(cluster: &Cluster) -> Duration {
 pub(in crate::actor) async fn join(core: &Arc<Core>) -> Result<(), Error> {
     let (mut registration, shared) = (register(core, core.cluster()?).await?, core.clone());
     core.own("actor lease", async move {
-        let (core, cluster) = (&shared, shared.cluster.as_ref().expect("it has registered"));
+        let (core, cluster) = (&shared, shared.joined().expect("it has registered"));
         loop {
             let why = keep(core, cluster, &registration).await;
             cluster.end_incarnation();

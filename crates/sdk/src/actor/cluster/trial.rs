@@ -27,7 +27,7 @@ use super::{Cluster, activation};
 use crate::actor::cell::AnyCell;
 use crate::actor::life::{START_TIMEOUT, STOP_TIMEOUT};
 use crate::actor::system::Core;
-use crate::actor::{Error, ErrorKind, Exit, System, lock, supervisor};
+use crate::actor::{Error, ErrorKind, Exit, System, lock};
 use crate::client::with_prefix;
 
 /// How long a holder may take beyond the actor's stop timeout. One that is lost meanwhile has lost its lease by then.
@@ -75,7 +75,7 @@ struct Trial<'a> {
 
 impl Trial<'_> {
     async fn run(&self) -> Result<TrialResult, Error> {
-        let mut result = TrialResult { failures: self.core.applications.failures()?, ..TrialResult::default() };
+        let mut result = TrialResult { failures: self.core.parts.failures()?, ..TrialResult::default() };
         if !result.failures.is_empty() {
             return Ok(result);
         }
@@ -287,7 +287,7 @@ pub(super) async fn serve_reservations(core: &Core, cluster: &Cluster, registrat
         for name in reserved.into_keys() {
             let since = *first_seen.entry(name.clone()).or_insert(clock.now());
             match registration.names.holder(&name) {
-                Some(cell) => supervisor::hand_over(cell.control()),
+                Some(cell) => cell.control().hand_over(),
                 None => registration.activations.give_up(&name, clock.now().since(since) < REPLY_PATIENCE),
             }
         }

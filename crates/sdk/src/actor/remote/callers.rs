@@ -65,7 +65,7 @@ impl Callers {
         stream: &Arc<Inbound>,
     ) -> Result<Arc<Caller>, Status> {
         let (_turn, ActorTicket { node, incarnation, .. }) = (lock(&self.admission), ticket);
-        let cluster = core.cluster.as_ref().expect("only a node with a cluster has callers");
+        let cluster = core.joined().expect("only a node with a cluster has callers");
         self.lose(|other, older| other == node && older < *incarnation);
         let mut by_node = lock(&self.by_node);
         let is_lost = cluster.directory.read(|cache| cache.is_lost(node, *incarnation));

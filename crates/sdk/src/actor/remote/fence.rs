@@ -47,7 +47,7 @@ pub(in crate::actor) fn after_messages(core: &Arc<Core>, node: &str, action: imp
             || it.registration().is_ok_and(|it| it.peers.find(node).is_some())
             || !it.fences.are_passed()
     };
-    let Some(cluster) = core.cluster.as_ref().filter(|_| !core.is_halted()).filter(is_calling) else { return action() };
+    let Some(cluster) = core.joined().filter(|_| !core.is_halted()).filter(is_calling) else { return action() };
     match lock(&cluster.fences.0).entry(node.into()) {
         Entry::Occupied(mut waiting) => return waiting.get_mut().push(Box::new(action)),
         Entry::Vacant(free) => free.insert(vec![Box::new(action)]),
@@ -56,7 +56,7 @@ pub(in crate::actor) fn after_messages(core: &Arc<Core>, node: &str, action: imp
 }
 
 async fn run(core: Arc<Core>, node: String) {
-    let Some(cluster) = &core.cluster else { return };
+    let Some(cluster) = core.joined() else { return };
     let clock = &core.io.clock;
     while let Some(actions) = cluster.fences.next(&node) {
         let passed = async {

@@ -15,9 +15,9 @@ use tokio::sync::Notify;
 use tonic::Status;
 
 use super::callers::Caller;
-use super::inlet::{Inlet, Replies, Source};
 use crate::actor::cluster::activation;
 use crate::actor::cluster::registration::Registration;
+use crate::actor::inlet::{Inlet, Replies, Source};
 use crate::actor::system::Core;
 use crate::actor::{Error, ErrorKind, lock};
 
@@ -36,7 +36,7 @@ pub(super) struct Inbound {
 }
 
 /// Serves a caller whose ticket was verified. Requests are read as the answers are, so an unread answer stops them.
-pub(super) fn serve(
+pub(in crate::actor) fn serve(
     core: &Arc<Core>,
     registration: &Arc<Registration>,
     (ticket, number): (&ActorTicket, u64),
@@ -124,7 +124,7 @@ impl Inbound {
         let failure = match ActorAddress::parse(address, None) {
             Err(why) => Error::new(ErrorKind::Invalid, why),
             Ok(ref parsed @ ActorAddress::Virtual { ref kind, .. }) => {
-                let own = core.cluster.as_ref().filter(|_| self.is_local).and_then(|it| it.outboxes.factory(parsed));
+                let own = core.joined().filter(|_| self.is_local).and_then(|it| it.outboxes.factory(parsed));
                 let opener = activation::Opener { is_local: self.is_local, may_decline, factory: own };
                 return activation::open(core, &self.registration, (kind, address.into()), opener, inlet);
             }

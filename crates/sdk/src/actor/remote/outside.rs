@@ -13,7 +13,8 @@ use cairn_model::rules::actor::{ActorAddress, NodeEntry};
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 
-use super::{BATCH_BYTES_MAX, resolve};
+use super::resolve;
+use crate::actor::frames::BATCH_BYTES_MAX;
 use crate::actor::{Error, options};
 
 /// One message on its way, over any number of attempts.

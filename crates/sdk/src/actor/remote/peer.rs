@@ -17,10 +17,11 @@ use tokio::sync::{Notify, oneshot};
 use tonic::{Code, Status};
 
 use super::stream::Outbound;
-use super::{BATCH_BYTES_MAX, fence, inbound};
+use super::{fence, inbound};
 use crate::actor::cell::Notice;
 use crate::actor::cluster::directory::no_node;
 use crate::actor::cluster::registration::Registration;
+use crate::actor::frames::BATCH_BYTES_MAX;
 use crate::actor::system::Core;
 use crate::actor::watch::Subject;
 use crate::actor::{Error, ErrorKind, Exit, lock, until};

@@ -29,7 +29,7 @@ pub(super) async fn run(outbox: Arc<Outbox>) {
     let clock = &outbox.core.io.clock;
     let mut backoff = BACKOFF;
     let mut placement = Placement::default();
-    let _counted = outbox.core.cluster.as_ref().map(|cluster| cluster.searches.enter());
+    let _counted = outbox.core.joined().map(|cluster| cluster.searches.enter());
     while let Some(known) = outbox.next_search(clock.now() + outbox.core.timeout) {
         let slow = async {
             while let ActorAddress::Named { .. } = outbox.address {
@@ -96,7 +96,7 @@ fn may_return(Outbox { core, address, .. }: &Outbox) -> bool {
         ActorAddress::Global(name) => (Offer::Name, name),
         ActorAddress::Virtual { kind, .. } => (Offer::Kind, kind),
     };
-    let Some(cluster) = &core.cluster else { return false };
+    let Some(cluster) = core.joined() else { return false };
     offer == Offer::Kind && cluster.kinds.is_expected(name)
         || cluster.directory.read(|cache| cache.may_return(core, offer, name))
 }

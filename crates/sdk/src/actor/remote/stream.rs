@@ -9,8 +9,8 @@ use cairn_model::proto::v1::node_frame::Outcome;
 use cairn_model::proto::v1::{CallerFrame, CallerFrames, node_frame};
 use futures_util::stream::{self, Stream};
 
-use super::Frames;
 use super::outbox::Outbox;
+use crate::actor::frames::Frames;
 use crate::actor::reply::Slot;
 use crate::actor::{Error, lock};
 

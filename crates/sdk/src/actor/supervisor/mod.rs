@@ -1,7 +1,7 @@
 //! Supervision trees, as in Erlang/OTP: their description. `running` is the actor that carries one out.
 
 mod running;
-pub(super) mod standby;
+mod standby;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
@@ -13,12 +13,12 @@ use tokio::sync::oneshot;
 
 use self::running::{Order, Supervising};
 use self::standby::Standby;
-use super::application::Scope;
 use super::cell::{AnyCell, Cell, Control};
 use super::context::Owned;
 use super::life::{Beginning, START_TIMEOUT, STOP_TIMEOUT, Started};
 use super::mailbox::Manner;
 use super::reference::Target;
+use super::scope::Scope;
 use super::system::Core;
 use super::{Actor, ActorError, ActorRef, Error, ErrorKind, Exit, Options, Remote, System, life, lock};
 
@@ -253,7 +253,7 @@ impl<A: Actor> Starter for Typed<A> {
         let owned = Some(Owned::new(Some(started), None));
         if cell.control.is_singleton() || !cell.control.awaited_names().is_empty() {
             let standby = Standby { factory: self.factory.clone(), timeout: timeout.unwrap_or(START_TIMEOUT) };
-            life::begin(cell, Beginning::Standby(Box::new(standby)), owned);
+            life::begin(cell, Beginning::Later(Box::new(standby)), owned);
             return Ok(());
         }
         let made = catch_unwind(AssertUnwindSafe(|| lock(&self.factory)()));
@@ -267,7 +267,7 @@ impl<A: Actor> Starter for Typed<A> {
 }
 
 /// Asks the supervisor of a singleton to make it a standby, because another node has reserved its name.
-pub(super) fn hand_over(singleton: &Control) {
+fn hand_over(singleton: &Control) {
     if singleton.is_singleton()
         && let Some((supervisor, place)) = singleton.supervisor()
         && let Some(cell) = singleton.core.find(&supervisor).and_then(Core::typed::<Supervising>)
@@ -275,10 +275,6 @@ pub(super) fn hand_over(singleton: &Control) {
         // If the mailbox is full, the caller asks again.
         let _ = ActorRef(Target::Local { cell, follows_name: false }).try_tell(Order::HandOver(place));
     }
-}
-
-pub(super) fn is_supervisor(cell: &dyn AnyCell) -> bool {
-    (cell as &dyn std::any::Any).is::<Cell<Supervising>>()
 }
 
 /// A running supervisor.

@@ -9,8 +9,7 @@ use cairn_model::time::Monotonic;
 use tokio::sync::oneshot;
 
 use super::{Child, Restart, Strategy, Supervisor};
-use crate::actor::cell::{AnyCell, Duty};
-use crate::actor::cluster::names::Tenure;
+use crate::actor::cell::{AnyCell, Duty, Tenure};
 use crate::actor::mailbox::Manner;
 use crate::actor::watch::Subject;
 use crate::actor::{Actor, ActorError, Context, Down, Error, ErrorKind, Exit, Monitor, life};
@@ -260,6 +259,7 @@ fn adopt(child: &Child, place: u64, context: &Context<Supervising>) -> Result<Ar
         cell.control().with_names(|names| names.insert(child.name.clone(), Tenure::Singleton));
     }
     cell.control().set_supervisor(own.name.clone(), place, child.stop_timeout);
+    cell.control().on_hand_over(super::hand_over);
     cell.control().set_scope(own.scope());
     let retired = cell.clone();
     own.on_close(Duty::Child(cell.control().name.clone()), move || retired.retire());
@@ -271,6 +271,7 @@ impl Actor for Supervising {
     type Reply = Result<String, Error>;
 
     async fn started(&mut self, context: &mut Context<Self>) -> Result<(), ActorError> {
+        context.cell.control.mark_supervisor();
         // All names first, so that a child can find its later siblings.
         for child in &self.spec.clone().children {
             self.add(child.clone(), false, context)?;

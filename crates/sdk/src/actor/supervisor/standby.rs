@@ -6,11 +6,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cairn_model::io::TaskHandle;
+use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
 
-use crate::actor::cell::{AnyCell, Cell};
+use crate::actor::cell::{AnyCell, Cell, Tenure};
 use crate::actor::cluster::group;
-use crate::actor::cluster::names::{self, Tenure};
+use crate::actor::cluster::names;
 use crate::actor::{Actor, Context, Error, ErrorKind, Exit, life, lock};
 
 /// How long a supervisor waits for the cluster's first answer before it starts its next child.
@@ -19,15 +20,21 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const UNREADY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-pub(in crate::actor) struct Standby<A> {
+pub(super) struct Standby<A> {
     pub(super) factory: Arc<Mutex<dyn FnMut() -> A + Send>>,
     /// Of the start hook.
     pub(super) timeout: Duration,
 }
 
+impl<A: Actor> life::LateStart<A> for Standby<A> {
+    fn start(self: Box<Self>, context: &mut Context<A>) -> BoxFuture<'_, Result<Box<A>, Exit>> {
+        Box::pin(self.take_over(context))
+    }
+}
+
 impl<A: Actor> Standby<A> {
     /// Waits for the names, creates the actor, and runs its start hook.
-    pub(in crate::actor) async fn start(self: Box<Self>, context: &mut Context<A>) -> Result<Box<A>, Exit> {
+    async fn take_over(self: Box<Self>, context: &mut Context<A>) -> Result<Box<A>, Exit> {
         let cell = context.cell.clone();
         let clock = &cell.control.core.io.clock;
         let taken = Notify::new();
@@ -98,7 +105,7 @@ async fn acquire(cell: Arc<dyn AnyCell>, taken: &Notify) -> Result<(), Error> {
     let directory = &core.cluster()?.directory;
     for (name, tenure) in control.awaited_names() {
         loop {
-            if core.applications.has_failing_check() || !core.failed_starts().is_empty() {
+            if core.parts.has_failing_check() || !core.failed_starts().is_empty() {
                 taken.notify_one();
                 core.io.clock.sleep(UNREADY_DELAY).await;
             }

@@ -11,9 +11,9 @@ use cairn_model::rules::actor::{STATES, check_name};
 use cairn_model::time::Monotonic;
 
 use super::Kind;
-use crate::actor::application::Scope;
 use crate::actor::cluster::publisher;
-use crate::actor::drain::Part;
+use crate::actor::scope::Part;
+use crate::actor::scope::Scope;
 use crate::actor::system::Core;
 use crate::actor::{Error, ErrorKind, lock};
 
@@ -200,7 +200,7 @@ pub(in crate::actor) async fn register(
 
 /// Takes kinds out of the placement, and waits until the cluster has committed that.
 pub(in crate::actor) async fn withdraw(core: &Core, part: Part<'_>) {
-    let Some(cluster) = &core.cluster else { return };
+    let Some(cluster) = core.joined() else { return };
     let mut has_changed = false;
     for served in lock(&cluster.kinds.served).values().filter(|served| part.has(served.scope.as_deref())) {
         has_changed |= !std::mem::replace(&mut lock(&served.health).is_withdrawn, true);

@@ -27,17 +27,17 @@ use self::kinds::Served;
 pub(in crate::actor) use self::kinds::{Kinds, register, withdraw};
 use super::publisher::{self, claim_of};
 use super::registration::Registration;
-use super::saved::Saved;
-use crate::actor::application::Scope;
 use crate::actor::cell::{AnyCell, Cell};
 use crate::actor::context::Owned;
-use crate::actor::drain::Part;
+use crate::actor::ending::START_GRACE;
+use crate::actor::inlet::Inlet;
 use crate::actor::life::{START_TIMEOUT, STOP_TIMEOUT};
 use crate::actor::mailbox::Manner;
 use crate::actor::options::{Codec, IDLE_TIMEOUT};
 use crate::actor::reference::Target;
-use crate::actor::remote::inlet::Inlet;
-use crate::actor::shutdown::START_GRACE;
+use crate::actor::saved::Saved;
+use crate::actor::scope::Part;
+use crate::actor::scope::Scope;
 use crate::actor::system::Core;
 use crate::actor::{ActorError, ActorRef, Error, ErrorKind, Exit, Options, Remote, System, life, lock, options, until};
 
@@ -372,7 +372,7 @@ pub(in crate::actor) fn open(
             inlet.open(&cell);
         }
         None => {
-            let registered = core.cluster.as_ref().and_then(|cluster| cluster.kinds.get(kind));
+            let registered = core.joined().and_then(|cluster| cluster.kinds.get(kind));
             let served = match (opener.factory, registered) {
                 _ if core.is_closed() => return refuse("does not serve"),
                 (Some(own), _) => Served::new(own, None),
@@ -469,7 +469,7 @@ async fn live(
 
 /// Activates an actor that is being handed over on its next node, if there is one, without a message.
 pub(super) fn wake_successor(core: &Arc<Core>, address: &str) {
-    if let Some(cluster) = &core.cluster
+    if let Some(cluster) = core.joined()
         && let Ok(ref address @ ActorAddress::Virtual { ref kind, .. }) = ActorAddress::parse(address, None)
         && cluster.directory.read(|cache| cache.serving(kind)).iter().any(|node| **node != *core.name)
     {
@@ -490,7 +490,7 @@ async fn idle(core: &Core, cell: &dyn AnyCell, timeout: Duration) {
 /// Stops virtual actors, and waits until they are released; with `needs_successor`, only those whose kind another node
 /// serves. Without a lease no handler runs and no release arrives, so the wait ends with it.
 pub(in crate::actor) async fn hand_over(core: &Core, part: Part<'_>, needs_successor: bool) {
-    let Some(cluster) = &core.cluster else { return };
+    let Some(cluster) = core.joined() else { return };
     let Ok(registration) = cluster.registration() else { return };
     let elsewhere: BTreeSet<String> = cluster.directory.read(|cache| {
         cache

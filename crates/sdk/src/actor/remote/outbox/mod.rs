@@ -289,7 +289,7 @@ impl Outbox {
 
     fn note_backlog(&self, state: &mut State) {
         if state.is_in_backlog == state.unsent.is_empty()
-            && let Some(cluster) = &self.core.cluster
+            && let Some(cluster) = self.core.joined()
         {
             state.is_in_backlog = !state.unsent.is_empty();
             let mut backlog = lock(&cluster.outboxes.backlog);

@@ -6,10 +6,10 @@ use cairn_model::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::rules::actor::{ACTIVATIONS, STATES};
 
-use crate::actor::{Error, ErrorKind};
+use super::{Error, ErrorKind};
 use crate::client::{Client, ClientError, is_at, is_created_at, revision};
 
-pub(in crate::actor) struct Saved {
+pub(super) struct Saved {
     client: Client,
     address: String,
     token: u64,
@@ -28,12 +28,12 @@ impl Saved {
         Ok((saved, found))
     }
 
-    pub(in crate::actor) fn is_spent(&self) -> bool {
+    pub(super) fn is_spent(&self) -> bool {
         self.is_spent
     }
 
     /// Puts the state, or without one deletes it.
-    pub(in crate::actor) async fn store(&mut self, json: Option<Bytes>) -> Result<(), Error> {
+    pub(super) async fn store(&mut self, json: Option<Bytes>) -> Result<(), Error> {
         let address = &self.address;
         // It stays set if this future is dropped.
         if std::mem::replace(&mut self.is_spent, true) {

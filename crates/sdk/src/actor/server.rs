@@ -16,15 +16,16 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{BATCH_BYTES_MAX, inbound};
-use crate::actor::cluster::registration::Registration;
-use crate::actor::mailbox::Manner;
-use crate::actor::system::Core;
-use crate::actor::{Error, ErrorKind, Exit, System};
+use super::cluster::registration::Registration;
+use super::frames::BATCH_BYTES_MAX;
+use super::mailbox::Manner;
+use super::remote::inbound;
+use super::system::Core;
+use super::{Error, ErrorKind, Exit, System};
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-pub(in crate::actor) async fn serve(core: Arc<Core>, listener: Box<dyn Listener>) {
+pub(super) async fn serve(core: Arc<Core>, listener: Box<dyn Listener>) {
     let service = ActorNodeServer::new(Service(core.clone())).max_decoding_message_size(BATCH_BYTES_MAX);
     let (calls, shared) = (handler_of(Routes::new(service)), core.clone());
     let handler: Handler = Arc::new(move |request| {

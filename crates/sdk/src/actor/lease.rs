@@ -7,11 +7,11 @@ use cairn_model::io::Clock;
 use cairn_model::time::Monotonic;
 use tokio::sync::Notify;
 
-use crate::actor::until;
+use super::until;
 
 /// A lease that has lapsed here may still be renewed: the log decides whether it is lost.
 #[derive(Default)]
-pub(in crate::actor) struct Lease {
+pub(super) struct Lease {
     ends: AtomicU64,
     is_lost: AtomicBool,
     changed: Notify,
@@ -33,16 +33,16 @@ impl Lease {
         Monotonic::from_nanos(self.ends.load(Ordering::Acquire))
     }
 
-    pub(in crate::actor) fn is_lost(&self) -> bool {
+    pub(super) fn is_lost(&self) -> bool {
         self.is_lost.load(Ordering::Acquire)
     }
 
-    pub(in crate::actor) fn holds(&self, clock: &dyn Clock) -> bool {
+    pub(super) fn holds(&self, clock: &dyn Clock) -> bool {
         !self.is_lost() && clock.now() < self.ends()
     }
 
     /// Waits until it holds; false if it is lost instead.
-    pub(in crate::actor) async fn wait(&self, clock: &dyn Clock) -> bool {
+    pub(super) async fn wait(&self, clock: &dyn Clock) -> bool {
         until(&self.changed, || if self.is_lost() { Some(false) } else { self.holds(clock).then_some(true) }).await
     }
 

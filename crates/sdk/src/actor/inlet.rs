@@ -10,9 +10,9 @@ use cairn_model::proto::v1::caller_frame::letter::Mode;
 use cairn_model::proto::v1::node_frame::{Closed, Credit, Kind, Opened, Outcome};
 use cairn_model::proto::v1::{NodeFrame, NodeFrames};
 
-use super::Frames;
-use crate::actor::cell::AnyCell;
-use crate::actor::{Error, lock};
+use super::cell::AnyCell;
+use super::frames::Frames;
+use super::{Error, lock};
 
 /// What one stream has to send back.
 #[derive(Default)]
@@ -75,7 +75,7 @@ impl Replies {
 
 /// Where a route comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::actor) enum Source {
+pub(super) enum Source {
     Local,
     /// Another node, to `name@node`.
     Direct,
@@ -83,10 +83,10 @@ pub(in crate::actor) enum Source {
     Movable,
 }
 
-pub(in crate::actor) struct Inlet {
+pub(super) struct Inlet {
     /// Unique on this node.
-    pub(in crate::actor) key: u64,
-    pub(in crate::actor) source: Source,
+    pub(super) key: u64,
+    pub(super) source: Source,
     /// The caller's number for it.
     route: u64,
     replies: Arc<Replies>,
@@ -121,7 +121,7 @@ impl Inlet {
         Arc::new(Self { key, route, source, replies, state: Mutex::default(), is_orphaned: false.into() })
     }
 
-    pub(in crate::actor) fn open(self: &Arc<Self>, cell: &Arc<dyn AnyCell>) {
+    pub(super) fn open(self: &Arc<Self>, cell: &Arc<dyn AnyCell>) {
         let window = match cell.window() {
             Ok(window) => window,
             Err(error) => return self.close(Some(error)),
@@ -138,7 +138,7 @@ impl Inlet {
         self.replies.push(Kind::Opened(Opened { route: self.route, window }));
     }
 
-    pub(in crate::actor) fn close(&self, failure: Option<Error>) {
+    pub(super) fn close(&self, failure: Option<Error>) {
         let mut state = lock(&self.state);
         if matches!(state.phase, Phase::Opening | Phase::Open(_)) {
             let has_worked = matches!(&state.phase, Phase::Open(cell) if cell.has_worked());
@@ -150,7 +150,7 @@ impl Inlet {
     }
 
     /// Returns the queued messages that another member of a group may have to their sender.
-    pub(in crate::actor) fn give_back(&self) {
+    pub(super) fn give_back(&self) {
         let mut state = lock(&self.state);
         let Phase::Open(cell) = &state.phase else { return };
         for seq in cell.remove_for_any(self.key) {
@@ -170,7 +170,7 @@ impl Inlet {
         }
     }
 
-    pub(in crate::actor) fn has_ended(&self) -> bool {
+    pub(super) fn has_ended(&self) -> bool {
         matches!(lock(&self.state).phase, Phase::Closed | Phase::Orphaned)
     }
 
@@ -206,21 +206,21 @@ impl Inlet {
 }
 
 /// Where a queued message came from.
-pub(in crate::actor) struct Delivery {
+pub(super) struct Delivery {
     inlet: Arc<Inlet>,
     seq: u64,
-    pub(in crate::actor) asks: bool,
+    pub(super) asks: bool,
     is_for_any: bool,
 }
 
 impl Delivery {
     /// Its sequence number, if it came through this inlet and another member of a group may have it.
-    pub(in crate::actor) fn for_any(&self, inlet: u64) -> Option<u64> {
+    pub(super) fn for_any(&self, inlet: u64) -> Option<u64> {
         (self.is_for_any && self.inlet.key == inlet).then_some(self.seq)
     }
 
     /// Takes the message for a handler. False if it has gone back to its sender.
-    pub(in crate::actor) fn consume(&self) -> bool {
+    pub(super) fn consume(&self) -> bool {
         let mut state = lock(&self.inlet.state);
         if matches!(state.phase, Phase::Closed) {
             return false;
@@ -240,16 +240,16 @@ impl Delivery {
         true
     }
 
-    pub(in crate::actor) fn answer(&self, answer: Result<Bytes, Error>) {
+    pub(super) fn answer(&self, answer: Result<Bytes, Error>) {
         self.inlet.answer(self.seq, answer);
     }
 
     /// Sends the credit for an ask ahead of its reply.
-    pub(in crate::actor) fn send_credit(&self) {
+    pub(super) fn send_credit(&self) {
         lock(&self.inlet.replies.0).frames.wake();
     }
 
-    pub(in crate::actor) fn is_orphan(&self) -> bool {
+    pub(super) fn is_orphan(&self) -> bool {
         self.inlet.is_orphaned.load(Ordering::Acquire)
     }
 }
