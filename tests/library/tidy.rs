@@ -30,7 +30,7 @@ const LAYERS: &[(&str, &[&[&str]])] = &[
 /// docs/internals/actors.md says what each owns.
 #[rustfmt::skip]
 const ACTOR_LAYERS: &[&[&str]] = &[
-    &["burst", "error", "frames", "lease", "saved", "scope"],
+    &["burst", "error", "frames", "lease", "pace", "saved", "scope"],
     &["cell", "context", "dead_letter", "deferred", "ending", "facet", "failed_starts", "inlet", "life", "mailbox", "options",
       "reply", "stuck", "system", "tracker"],
     &["cluster", "reference", "remote", "watch"],

@@ -31,7 +31,7 @@ fn frame(sim: &Simulation) -> CallerFrame {
         4 | 5 => Kind::Watch(watch(address)),
         6 => Kind::Unwatch(id),
         7 => Kind::Synced(true),
-        _ => Kind::Letter(Letter { is_for_any: true, route: id, seq, mode, json }),
+        _ => Kind::Letter(Letter { is_for_any: true, route: id, seq, mode, json, timeout_ms: 0 }),
     };
     CallerFrame { kind: Some(kind) }
 }

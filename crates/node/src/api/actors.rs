@@ -143,7 +143,7 @@ impl ActorsService {
                     Err(error) => return Ok(Err(error.undelivered())),
                 };
                 let channel = self.channel(&node).map_err(Status::not_found)?;
-                match outsider.attempt(&node, channel, ticket, may_decline).await {
+                match outsider.attempt(&node, channel, ticket, may_decline, deadline.since(clock.now())).await {
                     Attempt::Unreachable(error) => {
                         self.recent_failures().insert(node.name, clock.now());
                         last = Some(error);

@@ -26,7 +26,7 @@ pub enum ErrorKind {
     NotFound,
     /// A bad name or setting, a message of the wrong type or size, or an ask to oneself.
     Invalid,
-    /// A mailbox has no room, or another bound is reached.
+    /// A mailbox has no room, an actor is too busy to answer in time, or another bound is reached.
     Full,
     /// The name is in use.
     Taken,

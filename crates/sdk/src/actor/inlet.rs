@@ -3,12 +3,14 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_model::proto::v1::caller_frame::Letter;
 use cairn_model::proto::v1::caller_frame::letter::Mode;
 use cairn_model::proto::v1::node_frame::{Closed, Credit, Kind, Opened, Outcome};
 use cairn_model::proto::v1::{NodeFrame, NodeFrames};
+use cairn_model::time::Monotonic;
 
 use super::cell::AnyCell;
 use super::frames::Frames;
@@ -184,7 +186,14 @@ impl Inlet {
         let (seq, mode) = (letter.seq, letter.mode());
         match cell.deliver(
             &letter.json,
-            Delivery { inlet: self.clone(), seq, asks: mode == Mode::Ask, is_for_any: letter.is_for_any },
+            Delivery {
+                inlet: self.clone(),
+                seq,
+                asks: mode == Mode::Ask,
+                is_for_any: letter.is_for_any,
+                deadline: None,
+            },
+            (letter.timeout_ms > 0 && mode == Mode::Ask).then(|| Duration::from_millis(letter.timeout_ms.into())),
         ) {
             Ok(true) => {
                 state.room -= 1;
@@ -211,6 +220,8 @@ pub(super) struct Delivery {
     seq: u64,
     pub(super) asks: bool,
     is_for_any: bool,
+    /// Until when the caller of an ask waits, if it has said that.
+    pub(super) deadline: Option<Monotonic>,
 }
 
 impl Delivery {

@@ -240,6 +240,11 @@ async fn burst<A: Actor>(actor: &mut A, context: &mut Context<A>) -> Turn {
         }
         let (envelope, attachments) = match context.cell.mailbox.pop(&*context.cell.control.core.io.clock) {
             Popped::Envelope(envelope, attachments) => (envelope, attachments),
+            Popped::Late(_message, origin) => {
+                context.cell.mailbox.note_skipped();
+                context.cell.refuse_late(origin);
+                continue;
+            }
             Popped::Empty => return Turn::Idle,
             Popped::Lapsed(lease) => match Box::pin(lease.wait(&*context.cell.control.core.io.clock)).await {
                 true => continue,
@@ -251,7 +256,10 @@ async fn burst<A: Actor>(actor: &mut A, context: &mut Context<A>) -> Turn {
             }
         };
         let message = match envelope {
-            Envelope::Message(_, Origin::Ask(responder)) if !responder.start() => continue,
+            Envelope::Message(_, Origin::Ask(responder)) if !responder.start() => {
+                context.cell.mailbox.note_skipped();
+                continue;
+            }
             Envelope::Message(_, Origin::Remote(delivery)) if !delivery.consume() => continue,
             Envelope::Message(message, origin) => {
                 context.current = Some(origin);

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
+use std::time::Duration;
 
 use cairn_model::io::Clock;
 use cairn_model::limits::MAILBOX_MESSAGES;
@@ -14,6 +15,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, TryAcquireError};
 use super::facet::AnyFacet;
 use super::inlet::Delivery;
 use super::lease::Lease;
+use super::pace::Pace;
 use super::reply::Responder;
 use super::{Actor, Down, Exit, lock};
 
@@ -47,6 +49,17 @@ impl<R> Origin<R> {
     pub(super) fn asks(&self) -> bool {
         matches!(self, Self::Ask(_) | Self::Remote(Delivery { asks: true, .. }))
     }
+
+    /// Whether this is an ask whose caller will have gone when a handler that usually takes `needed` has returned.
+    fn is_late(&self, clock: &dyn Clock, needed: Duration) -> bool {
+        let deadline = match self {
+            // A local caller that has gone has withdrawn its message, so the clock need not be read for that.
+            Self::Ask(responder) if !needed.is_zero() => responder.deadline(),
+            Self::Remote(delivery) => delivery.deadline,
+            Self::Ask(_) | Self::Tell | Self::Overflow => None,
+        };
+        deadline.is_some_and(|deadline| clock.now() + needed * 2 > deadline)
+    }
 }
 
 /// How soon an actor stops.
@@ -77,6 +90,8 @@ pub(super) struct Attachments<A: Actor> {
 
 pub(super) enum Popped<A: Actor> {
     Envelope(Envelope<A>, Option<Arc<Attachments<A>>>),
+    /// An ask whose caller would not get the answer in time.
+    Late(A::Message, Origin<A::Reply>),
     Empty,
     Stop(Stop),
     /// No handler may start until it holds again.
@@ -114,6 +129,8 @@ struct Queue<A: Actor> {
     /// Messages that came by a route; wraps around.
     routed: u32,
     stop: Option<Box<Stop>>,
+    /// Boxed, because most actors are never asked while they are busy.
+    pace: Option<Box<Pace>>,
     attachments: Option<Arc<Attachments<A>>>,
 }
 
@@ -132,6 +149,7 @@ impl<A: Actor> Mailbox<A> {
             is_standby: false,
             routed,
             stop,
+            pace: None,
             attachments,
         });
         Self {
@@ -187,6 +205,7 @@ impl<A: Actor> Mailbox<A> {
         }
         let Some(envelope) = queue.envelopes.pop_front() else {
             queue.is_idle = true;
+            queue.pace.iter_mut().for_each(|pace| **pace = Pace::default());
             self.busy_since.store(IDLE, Ordering::Relaxed);
             if queue.envelopes.capacity() > SLOTS_KEPT {
                 queue.envelopes = VecDeque::new();
@@ -195,6 +214,9 @@ impl<A: Actor> Mailbox<A> {
         };
         queue.popped += u64::from(matches!(envelope, Envelope::Message(..)));
         let attachments = queue.attachments.clone();
+        // If no other message waits, an attempt costs no other caller anything.
+        let needed =
+            queue.pace.as_ref().filter(|_| !queue.envelopes.is_empty()).map_or(Duration::ZERO, |it| it.per_message());
         drop(guard);
         if matches!(envelope, Envelope::Message(_, Origin::Tell | Origin::Ask(_))) {
             self.freed.fetch_add(1, Ordering::Relaxed);
@@ -203,7 +225,26 @@ impl<A: Actor> Mailbox<A> {
                 self.return_room();
             }
         }
-        Popped::Envelope(envelope, attachments)
+        match envelope {
+            Envelope::Message(message, origin) if origin.is_late(clock, needed) => Popped::Late(message, origin),
+            envelope => Popped::Envelope(envelope, attachments),
+        }
+    }
+
+    /// Notes that no handler has got the last message.
+    pub(super) fn note_skipped(&self) {
+        lock(&self.queue).pace.iter_mut().for_each(|pace| pace.note_skipped());
+    }
+
+    /// How long an ask that arrives now will probably take; zero if that is not known.
+    pub(super) fn expected_time(&self, now: Monotonic) -> Duration {
+        if self.busy_since.load(Ordering::Relaxed) == IDLE {
+            return Duration::ZERO;
+        }
+        let Queue { pace, envelopes, popped, .. } = &mut *lock(&self.queue);
+        let pace = pace.get_or_insert_default();
+        pace.observe(now, *popped);
+        pace.per_message().saturating_mul(u32::try_from(envelopes.len() + 1).unwrap_or(u32::MAX))
     }
 
     /// Gives the room of popped messages to senders.

@@ -59,6 +59,7 @@ mod lease;
 mod life;
 mod mailbox;
 mod options;
+mod pace;
 mod reference;
 #[doc(hidden)]
 pub mod remote;

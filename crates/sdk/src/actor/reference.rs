@@ -104,7 +104,8 @@ impl<A: Actor> ActorRef<A> {
     /// Sends a message and waits up to `timeout` for the reply. Dropping the future does not recall the message.
     ///
     /// # Errors
-    /// [`Error::may_have_run`] tells "not delivered" from the rest. An ask to oneself is `Invalid` at once.
+    /// [`Error::may_have_run`] tells "not delivered" from the rest. An ask to oneself is `Invalid` at once. `Full` if the
+    /// actor has more queued than it can handle within `timeout`; it then does not get the message.
     pub async fn ask_within(&self, message: A::Message, timeout: Duration) -> Result<A::Reply, Error> {
         let cell = match &self.0 {
             Target::Local { cell, follows_name } => current(cell, *follows_name),
@@ -117,12 +118,14 @@ impl<A: Actor> ActorRef<A> {
             return Err(asks_itself(&cell.control.address()));
         }
         let core = &cell.control.core;
-        let deadline = core.io.clock.now() + timeout;
+        let now = core.io.clock.now();
+        let deadline = now + timeout;
+        cell.admit(now, deadline)?;
         let permit = match cell.mailbox.try_room() {
             Err(TryAcquireError::NoPermits) => Box::pin(acquire_room(&cell, Some(deadline))).await,
             permit => permit,
         };
-        let slot = Slot::new();
+        let slot = Slot::new(Some(deadline));
         push(&cell, permit, message, Origin::Ask(Responder::of(&slot)))?;
         slot.wait(core, || cell.control.address(), deadline, timeout).await.unwrap_or_else(|Late { has_started }| {
             let why = format!("{} did not answer within {timeout:?}", cell.control.address());

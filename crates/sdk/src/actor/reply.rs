@@ -18,7 +18,11 @@ use super::{Error, lock};
 const NUDGE: Duration = Duration::from_millis(10);
 
 /// The state of one call. A timeout and the start of the handler exclude each other here, so "not delivered" is exact.
-pub(super) struct Slot<R>(Mutex<State<R>>);
+pub(super) struct Slot<R> {
+    state: Mutex<State<R>>,
+    /// Of an ask.
+    pub(super) deadline: Option<Monotonic>,
+}
 
 struct State<R> {
     phase: Phase,
@@ -40,8 +44,8 @@ pub(super) struct Late {
 }
 
 impl<R> Slot<R> {
-    pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self(Mutex::new(State { phase: Phase::Queued, answer: None, waker: None })))
+    pub(super) fn new(deadline: Option<Monotonic>) -> Arc<Self> {
+        Arc::new(Self { state: Mutex::new(State { phase: Phase::Queued, answer: None, waker: None }), deadline })
     }
 
     /// False if the call has timed out, and its message must be dropped.
@@ -55,7 +59,7 @@ impl<R> Slot<R> {
     }
 
     fn step(&self, from: Phase, to: Phase) -> bool {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let is_at = state.phase == from;
         if is_at {
             state.phase = to;
@@ -64,11 +68,11 @@ impl<R> Slot<R> {
     }
 
     pub(super) fn has_ended(&self) -> bool {
-        lock(&self.0).phase == Phase::Ended
+        lock(&self.state).phase == Phase::Ended
     }
 
     pub(super) fn answer(&self, answer: Result<R, Error>) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         if std::mem::replace(&mut state.phase, Phase::Ended) != Phase::Ended {
             state.answer = Some(answer);
             let waker = state.waker.take();
@@ -87,7 +91,7 @@ impl<R> Slot<R> {
     ) -> Result<Result<R, Error>, Late> {
         let (mut is_first, mut timer) = (timeout > NUDGE * 2, None);
         poll_fn(|context| {
-            let mut state = lock(&self.0);
+            let mut state = lock(&self.state);
             if let Some(answer) = state.answer.take() {
                 return Poll::Ready(Ok(answer));
             }
@@ -98,7 +102,7 @@ impl<R> Slot<R> {
             }
             let begin = || (core.io.clock.sleep_until(deadline), Wait::begin(core, || Awaited::Reply(address())));
             std::task::ready!(timer.get_or_insert_with(begin).0.poll_unpin(context));
-            let mut state = lock(&self.0);
+            let mut state = lock(&self.state);
             let has_started = std::mem::replace(&mut state.phase, Phase::Ended) == Phase::Started;
             Poll::Ready(state.answer.take().ok_or(Late { has_started }))
         })
@@ -116,6 +120,10 @@ impl<R> Responder<R> {
 
     pub(super) fn start(&self) -> bool {
         self.0.as_ref().is_some_and(|slot| slot.start())
+    }
+
+    pub(super) fn deadline(&self) -> Option<Monotonic> {
+        self.0.as_ref()?.deadline
     }
 
     pub(super) fn answer(mut self, answer: Result<R, Error>) {

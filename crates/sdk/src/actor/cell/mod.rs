@@ -134,6 +134,26 @@ impl<A: Actor> Cell<A> {
         }
     }
 
+    /// Refuses an ask that would be answered after its caller's deadline. A fifth of the time is a margin for the estimate.
+    pub(super) fn admit(&self, now: Monotonic, deadline: Monotonic) -> Result<(), Error> {
+        let (expected, left) = (self.mailbox.expected_time(now), deadline.since(now));
+        if expected <= left - left / 5 {
+            return Ok(());
+        }
+        sometimes!("an overloaded actor refused an ask");
+        let address = self.control.address();
+        let why = format!("{address} is overloaded: an ask would take about {expected:.1?}, and has {left:.1?} left");
+        Err(Error::new(ErrorKind::Full, why).undelivered())
+    }
+
+    /// Answers an ask that has waited for too long, without handling it.
+    pub(super) fn refuse_late(&self, origin: Origin<A::Reply>) {
+        if !matches!(&origin, Origin::Remote(delivery) if !delivery.consume()) {
+            let why = format!("{} is overloaded: the ask's time ran out in its mailbox", self.control.address());
+            self.answer(origin, Err(Error::new(ErrorKind::Full, why).undelivered()));
+        }
+    }
+
     /// Why it takes no messages.
     pub(super) fn absence(&self) -> Error {
         let why = if self.mailbox.is_standby() { "is a standby; use its global name" } else { "has stopped" };
@@ -161,8 +181,8 @@ pub(super) trait AnyCell: Any + Send + Sync {
     fn signal(&self, life: u64, signal: Signal);
     /// How many messages one route may queue.
     fn window(&self) -> Result<u32, Error>;
-    /// Decodes and queues a message. False if the mailbox is closed.
-    fn deliver(&self, json: &[u8], delivery: Delivery) -> Result<bool, Error>;
+    /// Decodes and queues a message, whose caller may wait for a `timeout`. False if the mailbox is closed.
+    fn deliver(&self, json: &[u8], delivery: Delivery, timeout: Option<Duration>) -> Result<bool, Error>;
     /// See [`Mailbox::routed`].
     fn routed(&self) -> u32;
     /// Whether a message has left the mailbox.
@@ -222,7 +242,11 @@ impl<A: Actor> AnyCell for Cell<A> {
         }
     }
 
-    fn deliver(&self, json: &[u8], delivery: Delivery) -> Result<bool, Error> {
+    fn deliver(&self, json: &[u8], mut delivery: Delivery, timeout: Option<Duration>) -> Result<bool, Error> {
+        if let Some(timeout) = timeout {
+            let now = self.control.core.io.clock.now();
+            self.admit(now, *delivery.deadline.insert(now + timeout))?;
+        }
         let codec = self.codec.expect("a route opens only to an actor with a codec");
         let message = on_node(&self.control.core, || (codec.decode_message)(json)).map_err(|why| {
             let (address, wanted) = (self.control.address(), std::any::type_name::<A::Message>());

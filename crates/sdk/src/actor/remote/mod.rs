@@ -17,3 +17,8 @@ pub(super) mod peer;
 pub mod placement;
 mod resolve;
 mod stream;
+
+/// The time that an ask has left, as its letter has it.
+fn timeout_ms(left: std::time::Duration) -> u32 {
+    u32::try_from(left.as_millis() + 1).unwrap_or(0)
+}

@@ -1,6 +1,7 @@
 //! How a member delivers one message from outside: on a stream of its own.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_model::backoff::Backoff;
@@ -64,10 +65,17 @@ impl Outsider {
         }
     }
 
-    /// Tries one node.
-    pub async fn attempt(&self, node: &NodeEntry, channel: Channel, ticket: ActorTicket, may_decline: bool) -> Attempt {
+    /// Tries one node. The caller waits for the time that is `left`.
+    pub async fn attempt(
+        &self,
+        node: &NodeEntry,
+        channel: Channel,
+        ticket: ActorTicket,
+        may_decline: bool,
+        left: Duration,
+    ) -> Attempt {
         let broken = |why| format!("node {} at {}: {why}", node.name, node.record.address);
-        match self.deliver(channel, ticket, may_decline).await.map_err(broken) {
+        match self.deliver(channel, ticket, may_decline, left).await.map_err(broken) {
             Ok(attempt) => attempt,
             Err(why) if self.is_sent.load(Ordering::Relaxed) => Attempt::Ended(Err(Error::unknown(why))),
             Err(why) => Attempt::Unreachable(Error::unavailable(why)),
@@ -75,7 +83,13 @@ impl Outsider {
     }
 
     /// Fails with the reason why the stream has broken.
-    async fn deliver(&self, channel: Channel, ticket: ActorTicket, may_decline: bool) -> Result<Attempt, String> {
+    async fn deliver(
+        &self,
+        channel: Channel,
+        ticket: ActorTicket,
+        may_decline: bool,
+        left: Duration,
+    ) -> Result<Attempt, String> {
         let (requests, queued) = mpsc::channel(2);
         let send = |ticket, frame| {
             drop(requests.try_send(CallerFrames { ticket, stream: 0, frames: vec![CallerFrame { kind: Some(frame) }] }))
@@ -97,6 +111,7 @@ impl Outsider {
                             mode: self.mode.into(),
                             json: self.json.clone(),
                             is_for_any: false,
+                            timeout_ms: super::timeout_ms(left),
                         };
                         send(None, caller_frame::Kind::Letter(letter));
                     }

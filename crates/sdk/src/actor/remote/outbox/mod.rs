@@ -158,7 +158,7 @@ impl Outbox {
         let waiter = {
             let state = lock(&self.state);
             let is_behind_tells = may_block && state.expects_actor && state.unsent.iter().any(|it| it.waiter.is_none());
-            (is_local || state.accepted != Some(kind) && !is_behind_tells).then(Slot::new)
+            (is_local || state.accepted != Some(kind) && !is_behind_tells).then(|| Slot::new(None))
         };
         let mode = Some(if waiter.is_some() { Mode::Confirm } else { Mode::Tell });
         self.submit(Letter { mode, waiter: waiter.clone(), ..letter }, deadline).await?;
@@ -217,7 +217,8 @@ impl Outbox {
     }
 
     async fn call(self: &Arc<Self>, letter: Letter, mode: Option<Mode>, timeout: Duration) -> Result<Bytes, Error> {
-        let (slot, deadline) = (Slot::new(), self.core.io.clock.now() + timeout);
+        let deadline = self.core.io.clock.now() + timeout;
+        let slot = Slot::new(mode.map(|_| deadline));
         self.submit(Letter { mode, waiter: Some(slot.clone()), ..letter }, Some(deadline)).await?;
         self.wait(&slot, deadline, timeout).await
     }
@@ -317,12 +318,14 @@ impl Outbox {
                 letter.waiter.iter().for_each(|slot| slot.answer(Ok(Bytes::new())));
                 continue;
             };
+            let deadline = letter.waiter.as_ref().and_then(|slot| slot.deadline);
             let frame = caller_frame::Letter {
                 route: route.id,
                 seq: route.seq + 1,
                 mode: mode.into(),
                 json: letter.json.clone(),
                 is_for_any: letter.group.is_some(),
+                timeout_ms: deadline.map_or(0, |deadline| super::timeout_ms(deadline.since(self.core.io.clock.now()))),
             };
             match route.stream.send(frame, letter.waiter.as_ref()) {
                 Sent::Yes => {
