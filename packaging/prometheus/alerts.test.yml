@@ -155,6 +155,7 @@ tests:
       - { series: 'cairn_problem{job="tasks_wait",instance="n1",kind="tasks_wait",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_stuck",instance="n1",kind="runs_stuck",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_without_host",instance="n1",kind="runs_without_host",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="runs_wait",instance="n1",kind="runs_wait",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_blocked",instance="n1",kind="runs_blocked",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="job_stalled",instance="n1",kind="job_stalled",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="runs_retrying",instance="n1",kind="runs_retrying",name="x"}', values: 1x30 }
@@ -376,6 +377,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: job_stalled, name: x }
             exp_annotations: { summary: "A run of x keeps failing, or outlasts its schedule." }
+      - alertname: CairnRunsWait
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: runs_wait, name: x }
+            exp_annotations: { summary: "Runs of x queue, because their hosts have no room." }
       - alertname: CairnRunsRetrying
         eval_time: 20m
         exp_alerts:

@@ -181,6 +181,11 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "No host serves some runs of {{ $labels.name }}." }
+      - alert: CairnRunsWait
+        expr: max by (job, name) (cairn_problem{kind="runs_wait"})
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "Runs of {{ $labels.name }} queue, because their hosts have no room." }
       - alert: CairnRunsBlocked
         expr: max by (job, name) (cairn_problem{kind="runs_blocked"})
         for: 15m

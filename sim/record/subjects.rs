@@ -61,7 +61,7 @@ fn describe(kind: Kind) -> Vec<(Column, String, String)> {
         Kind::Invoke(v1::Invoke { target: Some(target), .. }) => {
             vec![of_run(&target.service, &target.key, format!("call of {}", target.handler))]
         }
-        Kind::RecordRuns(v1::RecordRuns { host, records }) => {
+        Kind::RecordRuns(v1::RecordRuns { host, records, .. }) => {
             let describe = |record: v1::RunRecord| {
                 let (run, kind) = record.run.zip(record.kind)?;
                 Some(of_run(

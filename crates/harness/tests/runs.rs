@@ -583,3 +583,48 @@ fn a_run_shows_unread_signals_and_refuses_signals_while_it_is_closed() {
     it.send(json!({"record_runs": {"host": host, "records": [end]}}));
     assert_eq!(it.run("w/a").unread_signals, [v1::UnreadSignals { name: "item".into(), count: 2, places: vec![1, 2] }]);
 }
+
+#[test]
+fn runs_that_a_full_host_gives_back_wait_in_order_for_any_host_with_room() {
+    let mut it = Cluster::new(NEWEST);
+    it.host(1, true);
+    let names = ["w/c", "w/b", "w/a", "w/d"];
+    it.start(names[0]);
+    assert_eq!(it.record(names[0], json!({"release": {"lacks_room": true}})).host, 0);
+    for name in &names[1..] {
+        it.wait(20);
+        it.start(name);
+    }
+    let (head, rows) = it.world.view();
+    let counts = workflow::counts(&head, &rows, ClusterTime(head.cluster_time_ms)).unwrap().remove("w").unwrap();
+    assert_eq!((counts.waiting, counts.hostless, counts.queue_age.as_secs()), (4, 0, 60));
+    drop(rows);
+
+    it.send(json!({"record_runs": {"host": 1, "rooms": [{"workflow": "w", "runs": 2}]}}));
+    assert_eq!(names.map(|name| it.run(name).host), [1, 1, 0, 0]);
+    it.record(names[1], json!({"release": {"lacks_room": true}}));
+    it.send(json!({"record_runs": {"host": 1, "rooms": [{"workflow": "w", "runs": 1}]}}));
+    assert_eq!(names.map(|name| it.run(name).host), [1, 1, 0, 0], "a run keeps its place");
+    it.host(2, true);
+    it.wait(1);
+    assert_eq!(names.map(|name| it.run(name).host), [1, 1, 2, 2]);
+}
+
+#[test]
+fn a_run_gets_no_withdrawn_version_and_can_leave_one() {
+    for format in [9, NEWEST] {
+        let mut it = Cluster::new(format);
+        it.send(json!({"keep_host": {"id": 2, "protocol": 1, "serves": [{"workflow": "w", "version": 2}]}}));
+        it.start("w/begun");
+        it.send(json!({"keep_host": {"id": 2, "leaves": true}}));
+        it.start("w/new");
+        it.host(1, true);
+        it.wait(1);
+        let place = |run: Run| (run.version, run.host);
+        assert_eq!(place(it.run("w/new")), if format == NEWEST { (1, 1) } else { (2, 0) });
+        assert_eq!(place(it.run("w/begun")), (2, 0));
+        if format == NEWEST {
+            assert_eq!(place(it.change("w/begun", "resume", json!({"version": 1}))), (1, 1));
+        }
+    }
+}

@@ -136,6 +136,11 @@ fn with_variables(text: &str) -> String {
     text.replace("--tls-ca", "CAIRN_TLS_CA").replace("--token-file", "CAIRN_TOKEN_FILE")
 }
 
+/// The id of the task that runs this process; 0 outside a task.
+pub(crate) fn own_task() -> u64 {
+    std::env::var("CAIRN_TASK_ID").ok().and_then(|id| id.parse().ok()).unwrap_or(0)
+}
+
 /// Resolves on SIGINT or SIGTERM.
 pub(crate) async fn stop_signal() {
     if cairn_sys::interrupted().await.is_err() {
@@ -161,6 +166,6 @@ impl Host {
     pub fn connect() -> Result<Self, Fault> {
         let (io, client, _) = of_environment(Overrides::default())?;
         let label = format!("{} process {}", cairn_sys::host_name(), std::process::id());
-        Ok(Self::new(io, client).labelled(label).until(stop_signal()).warning_with(Some(warn)))
+        Ok(Self::new(io, client).labelled(label).in_task(own_task()).until(stop_signal()).warning_with(Some(warn)))
     }
 }

@@ -161,8 +161,14 @@ impl Machine {
     /// A workflow host, which hands its runs over when the machine stops.
     pub fn host(&self) -> Host {
         let Parts { io, loses_result, print, dependents, .. } = &self.inner.parts;
-        let host = Host::new(io.clone(), self.client()).labelled(self.name()).until(self.stopping());
+        let host =
+            Host::new(io.clone(), self.client()).labelled(self.name()).in_task(self.task()).until(self.stopping());
         host.losing_results(loses_result.clone()).warning_with(*print).among(dependents.clone())
+    }
+
+    /// The id of the task that runs this machine's program; 0: none.
+    fn task(&self) -> u64 {
+        self.inner.parts.variables.get("CAIRN_TASK_ID").and_then(|id| id.parse().ok()).unwrap_or(0)
     }
 
     /// Starts an actor node, as in `machine.actors(System::builder(machine.name()))`. Unless its settings have a stop
@@ -174,7 +180,7 @@ impl Machine {
         settings.stop.get_or_insert_with(|| self.stopping().boxed());
         let Parts { io, place_actors, print, dependents, .. } = &self.inner.parts;
         settings.print = *print;
-        let system = place_actors(settings).await?.start(io.clone(), self.client()).await?;
+        let system = place_actors(settings).await?.in_task(self.task()).start(io.clone(), self.client()).await?;
         dependents.add_system(&system);
         Ok(system)
     }

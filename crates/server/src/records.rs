@@ -52,7 +52,7 @@ impl Server {
         let Kind::RecordRuns(request) = command.kind() else { return Ok(None) };
         let (is_short, mut marks) = (self.lacking_room().is_some(), Vec::new());
         let taken = request.records.iter().take_while(|record| !is_short || !stores_data(record)).count();
-        if taken == 0 && is_short {
+        if taken == 0 && is_short && !request.records.is_empty() {
             self.check_space(Growth::Tasks)?;
             // Space has returned meanwhile.
             return self.screen_records(command);

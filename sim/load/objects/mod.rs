@@ -126,7 +126,10 @@ impl Caller {
         self.client.change_run(&run.workflow, &run.id, Change::Pause(PauseRun {})).await?;
         self.client.pause(Duration::from_millis(*self.author.rng.pick(&[0, 300, 2_000]))).await;
         let deployment = run.invocation.is_some_and(|it| it.is_deployed && it.is_pinned).then_some(run.version);
-        self.client.change_run(&run.workflow, &run.id, Change::Resume(ResumeRun { deployment })).await.map(drop)
+        self.client
+            .change_run(&run.workflow, &run.id, Change::Resume(ResumeRun { deployment, version: None }))
+            .await
+            .map(drop)
     }
 
     async fn run(mut self, goes_on: GoesOn) {

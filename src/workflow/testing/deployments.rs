@@ -159,6 +159,7 @@ fn any_operations_are_applied_and_leave_no_rows() {
                     cluster.change(&run.workflow, &run.id, Change::Pause(v1::PauseRun {}))
                 }
                 _ => drop(cluster.apply(Kind::RecordRuns(RecordRuns {
+                    rooms: Vec::new(),
                     host: INVOKER,
                     records: vec![record(&mut rng, run, &runs)],
                 }))),
@@ -216,7 +217,7 @@ fn a_flood_leaves_room_for_other_services() {
         let kind = Some(Said::Progress(AttemptProgress { operations, ..Default::default() }));
         let name = Some(RunName { workflow: run.workflow.clone(), id: run.id.clone() });
         let records = vec![RunRecord { run: name, fence: run.fence, number: 1, kind, ..RunRecord::default() }];
-        cluster.apply(Kind::RecordRuns(RecordRuns { host: INVOKER, records }));
+        cluster.apply(Kind::RecordRuns(RecordRuns { host: INVOKER, records, rooms: Vec::new() }));
     }
     let mut entries: Vec<_> = cluster.all_runs().into_iter().map(|run| (run.workflow, run.entries)).collect();
     entries.dedup();

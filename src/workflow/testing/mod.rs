@@ -421,7 +421,7 @@ impl TestCluster {
         assert!(!records.iter().any(is_task), "a test cluster has no workers, so run.task would wait forever");
         while !records.is_empty() {
             let some = records[..records.len().min(RUN_RECORDS_MAX)].to_vec();
-            match self.apply(Kind::RecordRuns(RecordRuns { host: self.host, records: some })) {
+            match self.apply(Kind::RecordRuns(RecordRuns { host: self.host, records: some, rooms: Vec::new() })) {
                 Some(reply::Kind::RecordRuns(reply)) => records = &records[reply.taken as usize..],
                 other => panic!("a host's records are refused: {other:?}"),
             }

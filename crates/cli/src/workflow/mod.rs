@@ -129,6 +129,9 @@ pub enum WorkflowCommand {
         /// Move the call to the deployment with this id, or to "latest"; its journal is replayed on that code
         #[arg(long, value_name = "ID", value_parser = parse_deployment)]
         deployment: Option<u32>,
+        /// Move the run of a workflow host to this version; its journal is replayed on that code
+        #[arg(long, value_name = "N", conflicts_with = "deployment")]
+        to_version: Option<u32>,
     },
     /// Remove a step and everything after it from a run's journal, and resume the run there
     ///
@@ -255,10 +258,12 @@ impl WorkflowCommand {
                     Some(Effect::Pause { changed: !is_repeat }),
                 );
             }
-            Self::Retry { target, deployment } => {
-                let (change, applies): (_, fn(&Run) -> bool) = match *deployment {
-                    None => (Change::Retry(RetryRun {}), |run| run.state() == RunState::Stuck || run.is_paused),
-                    deployment => (Change::Resume(ResumeRun { deployment }), |run| !is_ended(run) && has_begun(run)),
+            Self::Retry { target, deployment, to_version } => {
+                let (change, applies): (_, fn(&Run) -> bool) = match (*deployment, *to_version) {
+                    (None, None) => (Change::Retry(RetryRun {}), |run| run.state() == RunState::Stuck || run.is_paused),
+                    (deployment, version) => {
+                        (Change::Resume(ResumeRun { deployment, version }), |run| !is_ended(run) && has_begun(run))
+                    }
                 };
                 let Some((workflow, id)) = &target.one(&client).await? else {
                     return target.change_all(out, &client, change, "resumed", applies).await.map(|()| 0);

@@ -1,17 +1,23 @@
 //! Runs that are stuck, cannot go on, or have failed: one problem for each workflow and kind, with an example.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::problems::{Kind, Problem, Scope, Subject};
-use cairn_model::proto::v1::{GetRun, Head};
+use cairn_model::proto::v1::{GetRun, Head, Run};
 use cairn_model::time::ClusterTime;
 use cairn_state::calendar;
 use cairn_state::schema::WORKFLOWS;
 use cairn_state::table::View;
+use cairn_state::workflow::dispatch::{self, Backlog};
 use cairn_state::workflow::{self, Indexed};
 
 use super::{Findings, RECENT};
+
+/// How long a run may wait for room before that is a problem.
+const QUEUE_PATIENCE: Duration = Duration::from_secs(60);
 
 pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut Findings) -> Result<(), Fault> {
     WORKFLOWS.all().each(rows, |row| {
@@ -19,31 +25,61 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
         Ok(ControlFlow::Continue(()))
     })?;
     let since = calendar::at(head, now).unwrap_or_default().0.saturating_sub(RECENT.as_millis() as u64);
-    for (kind, which, what) in [
-        (Kind::RunsStuck, Indexed::Stuck, "is stuck"),
-        (Kind::RunsWithoutHost, Indexed::Hostless, "waits for a host"),
-        (Kind::RunsBlocked, Indexed::Blocked, "is blocked"),
-        (Kind::RunsRetrying, Indexed::Retrying, "keeps failing, and is retried"),
-        (Kind::RunsFailed, Indexed::FailedSince(since), "has failed in the last hour"),
-    ] {
-        for (count, run) in workflow::indexed(rows, which)? {
-            let (name, id) = (&run.workflow, &run.id);
-            let cause = match which {
-                Indexed::Stuck | Indexed::Retrying => run.trouble,
-                Indexed::Blocked => run.blocked,
-                Indexed::Hostless => {
-                    let asked = GetRun { workflow: name.clone(), id: id.clone(), from: run.entries, wait_ms: 0 };
-                    workflow::get(head, rows, &asked)?.host
-                }
-                Indexed::FailedSince(_) => {
-                    workflow::entry(rows, &run, run.entries.saturating_sub(1))?.unwrap_or_default().error
-                }
-            };
-            let cause = cairn_model::rules::task::cut(&cause, cairn_model::limits::RUN_ERROR_BYTES_MAX);
-            let others = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
-            let problem = Problem::new(kind, Subject::Run, name, format!("Run {name}/{id}{others} {what}: {cause}"));
-            findings.problems.push(problem.within(Scope::Workflow(name.clone()), id));
+    let (mut hostless, mut waiting) = (BTreeMap::new(), BTreeMap::new());
+    for (count, run) in workflow::indexed(rows, Indexed::Hostless)? {
+        hostless.insert(run.workflow.clone(), Backlog { first: run, count, age: Duration::ZERO, has_hosts: false });
+    }
+    for mut backlog in dispatch::backlogs(head, rows, now)? {
+        let all = if backlog.has_hosts { &mut waiting } else { &mut hostless };
+        if let Some(other) = all.remove(&backlog.first.workflow) {
+            let count = backlog.count + other.count;
+            backlog = Backlog { count, ..std::cmp::max_by_key(backlog, other, |it| it.age) };
         }
+        all.insert(backlog.first.workflow.clone(), backlog);
+    }
+    let why_unassigned = |run: &Run| {
+        let asked = GetRun { workflow: run.workflow.clone(), id: run.id.clone(), from: run.entries, wait_ms: 0 };
+        Ok::<_, Fault>(workflow::get(head, rows, &asked)?.host)
+    };
+
+    for (count, run) in workflow::indexed(rows, Indexed::Stuck)? {
+        add(findings, Kind::RunsStuck, (count, &run), "is stuck", &run.trouble);
+    }
+    for Backlog { first, count, .. } in hostless.values() {
+        let mut cause = why_unassigned(first)?;
+        if let Some(newest) = workflow::newest_served(rows, &first.workflow)?.filter(|it| *it != first.version) {
+            let Run { workflow, version, .. } = first;
+            cause += &format!(
+                "; start one, or replay the runs on other code: \
+                 cairn workflow retry --all {workflow} --version {version} --to-version {newest}"
+            );
+        }
+        add(findings, Kind::RunsWithoutHost, (*count, first), "waits for a host", &cause);
+    }
+    for Backlog { first, count, age, .. } in waiting.values().filter(|it| it.age >= QUEUE_PATIENCE) {
+        let cause = match first.invocation.as_ref().is_some_and(|it| it.is_deployed) {
+            true => format!("deployment {} has as many calls under way as it gets at once", first.version),
+            false => "its hosts are at their limits; add hosts, or raise max_steps".into(),
+        };
+        add(findings, Kind::RunsWait, (*count, first), &format!("has waited for {} s", age.as_secs()), &cause);
+    }
+    for (count, run) in workflow::indexed(rows, Indexed::Blocked)? {
+        add(findings, Kind::RunsBlocked, (count, &run), "is blocked", &run.blocked);
+    }
+    for (count, run) in workflow::indexed(rows, Indexed::Retrying)? {
+        add(findings, Kind::RunsRetrying, (count, &run), "keeps failing, and is retried", &run.trouble);
+    }
+    for (count, run) in workflow::indexed(rows, Indexed::FailedSince(since))? {
+        let end = workflow::entry(rows, &run, run.entries.saturating_sub(1))?.unwrap_or_default();
+        add(findings, Kind::RunsFailed, (count, &run), "has failed in the last hour", &end.error);
     }
     Ok(())
+}
+
+fn add(findings: &mut Findings, kind: Kind, (count, example): (u64, &Run), what: &str, cause: &str) {
+    let (name, id) = (&example.workflow, &example.id);
+    let cause = cairn_model::rules::task::cut(cause, cairn_model::limits::RUN_ERROR_BYTES_MAX);
+    let others = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
+    let problem = Problem::new(kind, Subject::Run, name, format!("Run {name}/{id}{others} {what}: {cause}"));
+    findings.problems.push(problem.within(Scope::Workflow(name.clone()), id));
 }

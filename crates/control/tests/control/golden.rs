@@ -498,7 +498,7 @@ fn of_runs(command: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Box<d
             };
             let record =
                 v1::RunRecord { run, fence, number, call, name: what, seen, kind: Some(kind), ..Default::default() };
-            Kind::RecordRuns(v1::RecordRuns { host, records: vec![record] })
+            Kind::RecordRuns(v1::RecordRuns { host, records: vec![record], rooms: Vec::new() })
         }
     })
 }

@@ -38,7 +38,8 @@ pub(crate) fn change(it: &Source<'_, '_>) -> ChangeRun {
         6 => Change::Cancel(CancelRun { force: it.one_in(2) }),
         7 => Change::Retry(default()),
         12 => Change::Pause(default()),
-        13 => Change::Resume(ResumeRun { deployment: it.one_in(2).then(|| it.below(3) as u32) }),
+        13 if it.one_in(2) => Change::Resume(ResumeRun { deployment: None, version: Some(it.pick(&[1, 2])) }),
+        13 => Change::Resume(ResumeRun { deployment: it.one_in(2).then(|| it.below(3) as u32), version: None }),
         8 | 9 => Change::Reset(ResetRun { call: 1 + it.below(2), ..default() }),
         _ => Change::Delete(default()),
     };
@@ -75,6 +76,8 @@ pub(crate) fn host(it: &Source<'_, '_>) -> KeepHost {
         leaves: it.one_in(16),
         protocol: (!it.one_in(12)).into(),
         survived: it.below(3),
+        task: it.row(Table::Tasks, |task: &Task| task.instance.is_some()).id,
+        called: vec![it.below(3) as u32],
         has_large_limits: !it.one_in(4),
         ..default()
     };
@@ -226,8 +229,13 @@ pub(crate) fn records(it: &Source<'_, '_>) -> RecordRuns {
         kind: Some(Said::Woken(default())),
         ..record.clone()
     });
-    let record = dropped.unwrap_or(record);
-    RecordRuns { host: run.host, records: vec![record] }
+    let mut record = dropped.unwrap_or(record);
+    if it.one_in(16) {
+        record.kind = Some(Said::Release(Release { lacks_room: true }));
+    }
+    let mut rooms = workflow::dispatch::rooms(it.rows, run.host).unwrap();
+    rooms.iter_mut().for_each(|room| room.runs = it.pick(&[None, Some(1), Some(3)]));
+    RecordRuns { host: run.host, records: vec![record], rooms }
 }
 
 fn said(it: &Source<'_, '_>, journal: &[RunEntry]) -> Said {
@@ -272,6 +280,7 @@ fn progress(it: &Source<'_, '_>, call: u64) -> Said {
             pause_ms: 500,
             is_unsent: it.one_in(2),
             is_undelivered: it.one_in(2),
+            crash: it.below(4) as i32,
         })),
         6 => Some(End::Stuck("stuck".into())),
         _ => None,

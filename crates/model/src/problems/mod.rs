@@ -83,6 +83,7 @@ named! {
         TasksWait = "tasks_wait",
         RunsStuck = "runs_stuck",
         RunsWithoutHost = "runs_without_host",
+        RunsWait = "runs_wait",
         RunsBlocked = "runs_blocked",
         RunsRetrying = "runs_retrying",
         RunsFailed = "runs_failed",

@@ -127,6 +127,12 @@ pub const CHILD_RESULTS: u32 = 10;
 pub const UNREAD_SIGNALS: u32 = 10;
 /// The first format in which a long cycle of calls is found.
 pub const LONG_CYCLES: u32 = 10;
+/// The first format in which an unproven version of a job gets no runs and no actors.
+pub const VERSION_GATE: u32 = 10;
+/// The first format in which due runs wait in the cluster until a host has room, and can move to another version.
+pub const RUN_QUEUES: u32 = 10;
+/// The first format in which a job's old deployments have instances only as their runs need them.
+pub const DORMANT_DEPLOYMENTS: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

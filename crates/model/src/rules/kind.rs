@@ -381,6 +381,7 @@ fn of_run(change: &ChangeRun) -> Growth {
 fn of_change(change: &ChangeRun) -> u32 {
     match &change.change {
         Some(change_run::Change::Reset(_) | change_run::Change::Delete(_)) => format::DURABLE_RUNS,
+        Some(change_run::Change::Resume(it)) if it.version.is_some() => format::RUN_QUEUES,
         Some(change_run::Change::Pause(_) | change_run::Change::Resume(_)) => format::LARGE_RUNS,
         Some(change_run::Change::Start(it)) => of_value(it.input.len(), format::SERVICES),
         Some(change_run::Change::Signal(it)) => {

@@ -117,7 +117,7 @@ mod tests {
         let job = field(32, field(1, field(4, Vec::new()).repeat(500_000)));
         let records =
             vec![RunRecord { kind: Some(run_record::Kind::Change(job.clone().into())), ..Default::default() }];
-        for request in [job, command(Kind::RecordRuns(RecordRuns { host: 1, records }))] {
+        for request in [job, command(Kind::RecordRuns(RecordRuns { host: 1, records, rooms: Vec::new() }))] {
             assert!(check(EXECUTE, &request).unwrap_err().message().contains("JobSpec.steps"));
         }
     }

@@ -84,6 +84,12 @@ impl SystemBuilder {
         Self { stop: Some(Box::pin(stop)), ..self }
     }
 
+    /// Names the task that runs the node.
+    #[doc(hidden)]
+    pub fn in_task(self, task: u64) -> Self {
+        Self { task, ..self }
+    }
+
     /// Appends to the node's name.
     #[doc(hidden)]
     pub fn name_suffix(self, suffix: &str) -> Self {

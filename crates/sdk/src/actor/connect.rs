@@ -4,7 +4,7 @@ use cairn_model::error::Fault;
 use cairn_model::ids::Address;
 
 use crate::actor::{Error, System, SystemBuilder};
-use crate::connection::{Overrides, of_environment, stop_signal, warn, with_advice};
+use crate::connection::{Overrides, of_environment, own_task, stop_signal, warn, with_advice};
 
 fn invalid(fault: Fault) -> Error {
     Error::invalid(fault.to_string())
@@ -64,7 +64,7 @@ impl SystemBuilder {
             }
             Some(_) => {}
         }
-        self.task = std::env::var("CAIRN_TASK_ID").ok().and_then(|id| id.parse().ok()).unwrap_or(0);
+        self.task = own_task();
         Ok(self)
     }
 

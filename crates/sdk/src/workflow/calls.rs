@@ -466,6 +466,13 @@ impl Calls {
         self.open.values().any(|open| open.attempts.activity == Activity::Executing && open.answer.is_none())
     }
 
+    /// Whether a step waits for the host's limits, and none executes.
+    pub(super) fn is_queued(&self) -> bool {
+        let is_queued =
+            |open: &Open| open.attempts.activity == Activity::Queued && open.is_awaited && open.answer.is_none();
+        self.open.values().any(is_queued) && !self.is_executing()
+    }
+
     /// The calls whose requests were sent, and are neither answered nor among those that are `under_way`.
     pub(super) fn unconfirmed(&self, under_way: &BTreeSet<u64>) -> Vec<u64> {
         let is_asked = |open: &Open| open.is_sent && open.request.is_some() && open.answer.is_none();

@@ -160,6 +160,7 @@ impl Driver<'_> {
                 Next::News(news) => self.take(*news).await?,
                 Next::Ended => return Ok(()),
                 Next::Changed => self.report_at = self.report_at.min(session.io.clock.now() + REPORT_AFTER),
+                Next::Quiet if self.lacks_room() => return self.give_back(),
                 Next::Quiet if self.report() => {}
                 // The next update replays it from the journal.
                 Next::Quiet if self.is_evictable() && inbox.close() => return Ok(()),
@@ -172,10 +173,26 @@ impl Driver<'_> {
         self.reported.as_ref().is_some_and(|status| status.idle && !status.has_requests) && self.execution.is_settled()
     }
 
+    /// Whether the run only waits for this host's limits. A suspect stays, because it holds its turn.
+    fn lacks_room(&self) -> bool {
+        let run = self.execution.run();
+        self.session.has_queue()
+            && run.losses == 0
+            && self.execution.shared().calls().is_queued()
+            && self.session.gate.room(&run.workflow).free == 0
+    }
+
+    /// Lets the run wait in the cluster, from where any host with room takes it.
+    fn give_back(&mut self) -> Result<(), Gone> {
+        self.say(Said::Release(Release { lacks_room: true }));
+        self.session.on_given_back(&self.execution.run().workflow);
+        Err(Gone)
+    }
+
     /// Hands the run to another host. Without protocol 1 it moves when this host leaves.
     fn release(&mut self) -> Result<(), Gone> {
         if self.session.has_protocol() {
-            self.say(Said::Release(Release {}));
+            self.say(Said::Release(Release { lacks_room: false }));
         }
         Err(Gone)
     }

@@ -2,12 +2,14 @@
 //! stops. Attempts that are under way are not disturbed.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use cairn_model::io::Clock;
 use cairn_model::time::Monotonic;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+use super::demand::Room;
 
 /// What a host may execute at once; `None` is any number.
 #[derive(Clone, Default)]
@@ -40,6 +42,7 @@ pub struct Gate {
     /// The cluster gives this host's runs to no other before then.
     lease_until: Mutex<Monotonic>,
     renewed: Notify,
+    started: AtomicU64,
     is_closed: AtomicBool,
     closed: Notify,
 }
@@ -52,10 +55,10 @@ impl Gate {
     pub(super) fn new(clock: Arc<dyn Clock>, limits: &Limits) -> Self {
         let semaphore = |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
         let steps_of = limits.steps_of.iter().map(|(name, steps)| (name.clone(), semaphore(*steps))).collect();
-        let (lease_until, renewed, is_closed, closed) = Default::default();
+        let (lease_until, renewed, started, is_closed, closed) = Default::default();
         let (runs, steps) = (limits.runs.map(semaphore), limits.steps.map(semaphore));
         let loses_result = limits.loses_result.clone();
-        Self { clock, runs, steps, steps_of, loses_result, lease_until, renewed, is_closed, closed }
+        Self { clock, runs, steps, steps_of, loses_result, lease_until, renewed, started, is_closed, closed }
     }
 
     /// Waits until an attempt may start. Attempts get their permits in the order in which they ask.
@@ -80,11 +83,18 @@ impl Gate {
         loop {
             let renewed = self.renewed.notified();
             if !self.is_closed() && self.clock.now() < *self.lease() {
+                self.started.fetch_add(1, Ordering::Relaxed);
                 return permit;
             }
             sometimes!(!self.is_closed(), "a step waited for its host's lease");
             renewed.await;
         }
+    }
+
+    pub(super) fn room(&self, workflow: &str) -> Room {
+        let limits = self.steps_of.get(workflow).into_iter().chain(&self.runs).chain(&self.steps);
+        let free = limits.map(|limit| limit.available_permits()).min().unwrap_or(usize::MAX);
+        Room { free, started: self.started.load(Ordering::Relaxed) }
     }
 
     fn lease(&self) -> MutexGuard<'_, Monotonic> {

@@ -14,10 +14,12 @@
 //! | `records`, `execution` | what a run tells the cluster |
 //! | `serve`, `drive` | the host's lease and streams; the task of each run |
 //! | `gate`, `suspects` | when a step, and a run that has lost hosts, may start |
+//! | `demand` | how many runs a host with a backlog asks for |
 //! | `mocks` | mocked steps and virtual time for the test kit, which is `cairn::workflow::testing` |
 //! | `history`, `describe` | journals and runs as JSON |
 
 mod calls;
+mod demand;
 #[doc(hidden)]
 pub mod describe;
 mod drive;
@@ -81,13 +83,20 @@ impl Host {
     /// [`os::client_io`](cairn_sys::client_io); [`Host::connect`] sets up both.
     pub fn new(io: Io, client: Client) -> Self {
         let (label, handlers, objects, limits, log) = Default::default();
-        let options = Options { io, client, label, handlers, objects, limits, grace: GRACE, log };
+        let options = Options { io, client, label, task: 0, handlers, objects, limits, grace: GRACE, log };
         Self { options, stop: Box::pin(std::future::pending()), dependents: Dependents::default() }
     }
 
     /// Sets the label under which this workflow host is shown to operators.
     pub fn labelled(mut self, label: impl Into<String>) -> Self {
         self.options.label = label.into();
+        self
+    }
+
+    /// Names the task that runs the host. If that is an instance of an unproven version, the host gets no runs.
+    #[doc(hidden)]
+    pub fn in_task(mut self, task: u64) -> Self {
+        self.options.task = task;
         self
     }
 
@@ -121,7 +130,7 @@ impl Host {
         self
     }
 
-    /// Limits the steps that execute on this host at once, from 1. Further steps queue in order.
+    /// Limits the steps that execute on this host at once, from 1. Further runs wait in the cluster for any host with room.
     pub fn max_steps(mut self, steps: usize) -> Self {
         self.options.limits.steps = Some(steps);
         self

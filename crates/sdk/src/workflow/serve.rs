@@ -29,6 +29,7 @@ use cairn_model::time::Monotonic;
 use cairn_model::wire::Wire as _;
 use tokio::sync::Notify;
 
+use super::demand::{self, Demand};
 use super::drive::{Inbox, drive};
 use super::gate::{Gate, Limits};
 use super::suspects::Suspects;
@@ -62,6 +63,8 @@ pub(super) struct Options {
     pub(super) io: Io,
     pub(super) client: Client,
     pub(super) label: String,
+    /// The task that runs the host; 0: none.
+    pub(super) task: u64,
     pub(super) handlers: Handlers,
     /// Those of `handlers` that are durable objects.
     pub(super) objects: Vec<DurableService>,
@@ -80,6 +83,9 @@ pub(super) struct Session {
     cluster: ClusterId,
     id: u64,
     has_protocol: AtomicBool,
+    has_queue: AtomicBool,
+    demand: Mutex<Demand>,
+    given_back: Notify,
     /// Records to send, in order, each with the number of its run.
     records: Mutex<VecDeque<(u64, RunRecord)>>,
     recorded: Notify,
@@ -175,6 +181,7 @@ async fn register(options: &Options, id: u64, survived: u64) -> Result<Session, 
         serves: serves.collect(),
         protocol: PROTOCOL,
         survived,
+        task: options.task,
         objects: options.objects.clone(),
         has_large_limits: true,
         ..KeepHost::default()
@@ -235,6 +242,9 @@ impl Session {
             cluster,
             id,
             has_protocol,
+            has_queue: false.into(),
+            demand: Mutex::default(),
+            given_back: Notify::new(),
             records,
             recorded,
             done,
@@ -252,6 +262,7 @@ impl Session {
             () = self.keep_lease() => {}
             () = self.follow(handlers) => {}
             () = self.report() => {}
+            () = self.ask_for_runs() => {}
             () = self.suspects.arbitrate(&*self.io.clock) => {}
         }
     }
@@ -261,9 +272,37 @@ impl Session {
         self.has_protocol.load(Ordering::Relaxed)
     }
 
+    /// Whether the cluster takes back the runs for which this host has no room.
+    pub(super) fn has_queue(&self) -> bool {
+        self.has_queue.load(Ordering::Relaxed)
+    }
+
+    fn demand(&self) -> MutexGuard<'_, Demand> {
+        self.demand.lock().expect("no code panics while it holds the demand")
+    }
+
+    pub(super) fn on_given_back(&self, workflow: &str) {
+        self.demand().on_given_back(workflow, self.io.clock.now());
+        self.given_back.notify_one();
+    }
+
+    /// Asks for the runs that wait in the cluster, as the host has room for them. Never returns.
+    async fn ask_for_runs(&self) {
+        loop {
+            self.given_back.notified().await;
+            while self.demand().is_limited() && !self.gate.is_closed() {
+                self.io.clock.sleep(demand::POLL).await;
+                if self.demand().update(self.io.clock.now(), |workflow| self.gate.room(workflow)) {
+                    self.recorded.notify_one();
+                }
+            }
+        }
+    }
+
     fn note_lease(&self, asked_at: Monotonic, reply: &reply::Kind) {
         let reply::Kind::KeepHost(reply) = reply else { return };
         self.has_protocol.store(reply.protocol > 0, Ordering::Relaxed);
+        self.has_queue.store(reply.has_queue, Ordering::Relaxed);
         self.gate.extend_lease(asked_at.lease_end(Duration::from_millis(reply.lease_ms)));
     }
 
@@ -366,7 +405,7 @@ impl Session {
     async fn report(&self) {
         loop {
             let said = self.recorded.notified();
-            if self.records().is_empty() {
+            if self.records().is_empty() && !self.demand().has_unsent() {
                 said.await;
             } else if !self.report_some().await {
                 return;
@@ -387,12 +426,15 @@ impl Session {
             waiting.iter().take(some).map(|(_, record)| record.clone()).collect()
         };
         self.defer_unsupported(&mut records).await;
-        match execute(&self.client, self.cluster, Kind::RecordRuns(RecordRuns { host: self.id, records })).await {
+        let (has_records, rooms) = (!records.is_empty(), self.demand().unsent());
+        let request = RecordRuns { host: self.id, records, rooms: rooms.clone() };
+        match execute(&self.client, self.cluster, Kind::RecordRuns(request)).await {
             Ok(reply::Kind::RecordRuns(reply)) => {
+                self.demand().on_sent(&rooms);
                 let taken: Vec<_> = self.records().drain(..reply.taken as usize).collect();
                 let fenced = taken.iter().filter(|(_, record)| reply.fenced.contains(&record.fence));
                 self.done().extend(fenced.map(|(run, record)| Done::Fenced(*run, record.fence)));
-                if reply.taken == 0 {
+                if reply.taken == 0 && has_records {
                     self.io.clock.sleep(TICK).await;
                 }
             }
@@ -473,6 +515,7 @@ impl Session {
             };
             let Some((run, news)) = unread.and_then(|news| Some((news.run.clone()?, news))) else { continue };
             let Some(handler) = handlers.get(&(run.workflow.clone(), run.version)).cloned() else { continue };
+            self.demand().on_arrived(&run.workflow);
             let inbox = Arc::new(Inbox::default());
             inbox.push(news);
             self.driven.fetch_add(1, Ordering::SeqCst);

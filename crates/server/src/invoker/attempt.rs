@@ -10,14 +10,15 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use cairn_model::error::Fault;
+use cairn_model::io::ChannelError;
 use cairn_model::limits::{OPERATIONS_MAX, SUSPICION_SILENCE, TICK};
 use cairn_model::proto::restate as wire;
 use cairn_model::proto::restate::output;
-use cairn_model::proto::v1::attempt_progress::{End, Failure};
+use cairn_model::proto::v1::attempt_progress::{Crash, End, Failure};
 use cairn_model::proto::v1::operation::Kind;
-use cairn_model::proto::v1::{AttemptProgress, CallOutcome, DurableHandler, Operation, Run};
-use cairn_model::rules::workflow::Bounds;
+use cairn_model::proto::v1::{AttemptProgress, CallOutcome, DurableHandler, Operation, Run, run_record};
 use cairn_model::rules::workflow::object::{BUILT_IN, check_operation};
+use cairn_model::rules::workflow::{Bounds, is_on_trial};
 use cairn_model::spans::{self, Context, Span};
 use cairn_model::time::{Monotonic, WallTime};
 use cairn_model::wire::Wire as _;
@@ -37,6 +38,7 @@ use super::journal::Journal;
 use super::policy::{self, next_attempt, short};
 use super::probe::Reach;
 use super::site::Standing;
+use super::trials::Trial;
 use super::{Host, Site, awaited, built_in, commands, journal};
 
 /// The inactivity timeout while other runs are queued for the deployment.
@@ -44,6 +46,8 @@ const INACTIVITY_CROWDED: Duration = Duration::from_millis(250);
 /// How long a run waits for an instance before it may move to another deployment, and how often it looks for one.
 const INSTANCE_PATIENCE: Duration = Duration::from_secs(10);
 const INSTANCE_POLL: Duration = Duration::from_millis(500);
+/// How often a call that is on trial looks whether it is its turn.
+const TRIAL_POLL: Duration = Duration::from_millis(200);
 /// How long a run waits for a deployment of its service before it is stuck, and the longest pause between its looks.
 const SERVICE_PATIENCE_MS: u64 = 3_600_000;
 const SERVICE_POLL_MS: u64 = 8_000;
@@ -70,6 +74,11 @@ enum Stop {
     Failed(String),
     /// The request has got no response, for which this member's network may be at fault.
     Undelivered(String),
+    /// The connection has broken after the request was sent, so the process may have died.
+    Cut {
+        why: String,
+        has_responded: bool,
+    },
     /// A retry would fail in the same way.
     Unsupported(String),
     /// A value exceeds its limit.
@@ -125,6 +134,7 @@ struct Reading {
     commands: u32,
     hints: u32,
     has_progressed: bool,
+    has_finished_step: bool,
     /// When the response began, and what the deployment's clock showed then.
     clock: Option<(Monotonic, WallTime)>,
     output: Option<CallOutcome>,
@@ -137,7 +147,23 @@ struct Reading {
 /// Makes an attempt, and records its end. `changed` is notified when the run has.
 pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -> Result<(), Fault> {
     host.lease.held(&*host.server.io.clock).await;
-    let endpoint = endpoint_for(host, site, run).await?;
+    let mut trial = is_on_trial(run).then(|| site.trials.enter(run));
+    let endpoint = loop {
+        if trial.is_some() {
+            // Other suspects of the same crash may be likelier.
+            host.server.io.clock.sleep(TRIAL_POLL).await;
+            host.lease.held(&*host.server.io.clock).await;
+        }
+        let endpoint = endpoint_for(host, site, run).await?;
+        let is_leaving = endpoint.is_none() || host.is_stopping();
+        if trial.as_mut().is_none_or(|trial| is_leaving || trial.start(host.server.io.clock.now())) {
+            break endpoint;
+        }
+    };
+    if trial.is_some() && host.is_stopping() {
+        host.say(run, (1, 0), run_record::Kind::Release(Default::default())).await;
+        return Ok(());
+    }
     let (name, view) = (run.invocation.as_ref().map_or("", |it| &it.handler), host.server.reader.shared_view()?);
     // The state that it begins with must be that of its journal.
     if workflow::find(&view.1, &run.workflow, &run.id)?.is_none_or(|now| now.fence != run.fence) {
@@ -163,7 +189,7 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
     };
     let Some(endpoint) = endpoint else {
         let why = format!("the job {} has no healthy instance of deployment {}", site.deployment.job, run.version);
-        let end = Some(End::Failed(Failure { why, pause_ms: 0, is_unsent: true, is_undelivered: false }));
+        let end = Some(End::Failed(Failure { why, is_unsent: true, ..Failure::default() }));
         drop(view);
         host.record(run, (1, 0), AttemptProgress { end, ..Default::default() }).await;
         return Ok(());
@@ -171,7 +197,7 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
     // Only a call without trouble is passed on untried, so the next member does try.
     if endpoint.probe.reach() == Reach::Unreachable && run.trouble.is_empty() && view.0.format >= format::SUSPICION {
         let why = format!("member {} does not reach {}", host.server.identity.id, endpoint.url);
-        let end = Some(End::Failed(Failure { why, pause_ms: 0, is_unsent: true, is_undelivered: true }));
+        let end = Some(End::Failed(Failure { why, is_unsent: true, is_undelivered: true, ..Failure::default() }));
         drop(view);
         host.record(run, (1, 0), AttemptProgress { end, ..Default::default() }).await;
         return Ok(());
@@ -207,10 +233,18 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
             next_attempt(run, &attempt.handler, reading.has_progressed, format!("{}: {why}", endpoint.url))
         }
         Err(Stop::Undelivered(why)) => {
-            match next_attempt(run, &attempt.handler, false, format!("{}: {why}", endpoint.url)) {
-                End::Failed(failure) => End::Failed(Failure { is_undelivered: true, ..failure }),
-                end => end,
+            // Rounds must not grow while the deployment is down.
+            trial.as_ref().map(Trial::fail);
+            undelivered(next_attempt(run, &attempt.handler, false, format!("{}: {why}", endpoint.url)))
+        }
+        Err(Stop::Cut { why, has_responded }) => {
+            let crash = trial.as_ref().map_or(Crash::AmongOthers, Trial::fail);
+            let mut end =
+                next_attempt(run, &attempt.handler, reading.has_progressed, format!("{}: {why}", endpoint.url));
+            if endpoint.probe.has_died().await {
+                end = policy::after_crash(run, end, crash, reading.has_finished_step);
             }
+            if has_responded { end } else { undelivered(end) }
         }
         Err(Stop::TooLarge(why)) if bounds == Bounds::LARGE => End::Result(object::failure(object::OVER_LIMIT, why)),
         Err(Stop::Unsupported(why) | Stop::TooLarge(why)) => End::Stuck(short(&why)),
@@ -222,15 +256,32 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
     Ok(())
 }
 
-/// Waits a while for an instance if the deployment is a job that has none. A run without a reason gets one soon.
+/// Has another member make the next attempt.
+fn undelivered(end: End) -> End {
+    match end {
+        End::Failed(failure) => End::Failed(Failure { is_undelivered: true, ..failure }),
+        end => end,
+    }
+}
+
+/// Waits a while for an instance if the deployment is a job that has none. A run without a reason gets one soon, unless
+/// its deployment is an old one, whose instance may start only for this run.
 async fn endpoint_for(host: &Host, site: &Site, run: &Run) -> Result<Option<Arc<Endpoint>>, Fault> {
     let (clock, failures) = (&host.server.io.clock, run.invocation.as_ref().map_or(0, |it| it.failures));
-    let until = clock.now() + if run.trouble.is_empty() { TICK } else { INSTANCE_PATIENCE };
+    let began = clock.now();
     loop {
-        let found = site.endpoint(&host.server.reader.shared_view()?.1, run.number + u64::from(failures))?;
-        if found.is_some() || clock.now() >= until {
+        let view = host.server.reader.shared_view()?;
+        let found = site.endpoint(&view.1, run.number + u64::from(failures))?;
+        if found.is_some() {
             return Ok(found);
         }
+        let is_old = object::service(&view.1, &run.workflow)?.is_some_and(|it| it.version != run.version);
+        let is_pinned = run.invocation.as_ref().is_some_and(|it| it.is_pinned);
+        let patience = if run.trouble.is_empty() && !(is_old && is_pinned) { TICK } else { INSTANCE_PATIENCE };
+        if clock.now() >= began + patience {
+            return Ok(None);
+        }
+        drop(view);
         clock.sleep(INSTANCE_POLL).await;
     }
 }
@@ -327,12 +378,16 @@ impl Attempt<'_> {
         let response = tokio::select! {
             biased;
             response = self.unless_aborted(request) => match response {
-                Err(Stop::Failed(why)) => Err(why),
+                Err(Stop::Failed(why)) => return Err(Stop::Undelivered(why)),
                 response => response?,
             },
             stop = self.until_unanswered(&connection) => return Err(stop),
         };
-        let (parts, mut body) = response.map_err(Stop::Undelivered)?.into_parts();
+        let (parts, mut body) = match response {
+            Ok(response) => response.into_parts(),
+            Err(error @ ChannelError::Connect(_)) => return Err(Stop::Undelivered(root_cause(&error))),
+            Err(error) => return Err(Stop::Cut { why: root_cause(&error), has_responded: false }),
+        };
         connection.note_response();
         match parts.headers.get(http::header::CONTENT_TYPE) {
             _ if !parts.status.is_success() => return Err(Stop::Failed(refusal(parts.status))),
@@ -379,7 +434,7 @@ impl Attempt<'_> {
                 () = std::future::ready(()), if is_due => self.commit(reading, None).await?,
                 chunk = self.unless_aborted(body.frame()) => match chunk? {
                     Some(Ok(chunk)) => decoder.push(&chunk.into_data().unwrap_or_default()),
-                    Some(Err(error)) => return Err(Stop::Failed(root_cause(&error))),
+                    Some(Err(error)) => return Err(Stop::Cut { why: root_cause(&error), has_responded: true }),
                     None => return Err(Stop::Failed("its response has ended without a result".into())),
                 },
                 Some(()) = futures_util::future::OptionFuture::from(due) => {}
@@ -524,6 +579,7 @@ impl Attempt<'_> {
             }
             Some(Kind::Step(_)) => drop(journal.executing.insert(operation.answer)),
             Some(Kind::StepResult(_)) => {
+                reading.has_finished_step = true;
                 journal.executing.remove(&operation.answer);
                 journal.step_acks.extend(frame.wants_ack.then_some(operation.answer));
                 may_linger = false;

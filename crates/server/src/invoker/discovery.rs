@@ -121,7 +121,8 @@ async fn fetch(
 ) -> Result<Result<PutDeployment, String>, String> {
     let (parts, body) = endpoint
         .request((&endpoint.connection(), signer), now, ("/discover", ACCEPTED), headers, None)
-        .await?
+        .await
+        .map_err(|error| super::endpoint::root_cause(&error))?
         .into_parts();
     match parts.status {
         status if status.is_server_error() => return Err(refusal(status)),

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use cairn_model::io::{Channel, Io};
+use cairn_model::io::{Channel, ChannelError, Io};
 use cairn_model::limits::URL_BYTES_MAX;
 use cairn_model::proto::v1::Head;
 use cairn_model::time::WallTime;
@@ -182,7 +182,7 @@ impl Endpoint {
         (path, kind): (&str, &str),
         headers: http::HeaderMap,
         body: Option<Body>,
-    ) -> Result<Response<Body>, String> {
+    ) -> Result<Response<Body>, ChannelError> {
         let request = Request::builder().uri(format!("{}{path}", self.url)).header(http::header::ACCEPT, kind);
         let request = request.header("x-restate-signature-scheme", "v1");
         let request = request.header("x-restate-jwt-v1", signer.token(path, now.0 / 1_000));
@@ -190,14 +190,14 @@ impl Endpoint {
             Some(body) => request.method(Method::POST).header(http::header::CONTENT_TYPE, kind).body(body),
             None => request.body(Body::empty()),
         };
-        let mut request = request.map_err(|error| error.to_string())?;
+        let mut request = request.map_err(|error| ChannelError::Connect(error.into()))?;
         request.headers_mut().extend(headers);
         let response = connection.shared.channel.clone().oneshot(request).await;
         match response {
             Ok(_) => self.probe.on_response(),
             Err(_) => self.probe.doubt(Reach::Unreachable),
         }
-        response.map_err(|error| root_cause(&error))
+        response
     }
 }
 

@@ -3,7 +3,9 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `mod` | the lease's renewals, and which runs have an attempt |
+//! | `mod` | the lease's renewals, and the commands that the invoker sends |
+//! | `runs` | which runs have an attempt, and how many more the invoker takes |
+//! | `trials` | which call is to blame when a deployment's process dies |
 //! | `lease` | whether the lease is certain to hold |
 //! | `attempt` | one attempt: its stream, its timeouts and its records |
 //! | `policy`, `awaited` | timeouts and retries; what a suspension waits for |
@@ -27,11 +29,13 @@ mod lease;
 pub mod policy;
 mod probe;
 mod registrar;
+mod runs;
 mod site;
+mod trials;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -39,31 +43,29 @@ use cairn_model::error::Fault;
 use cairn_model::ids::Index;
 use cairn_model::io::{RngStream, TaskHandle};
 use cairn_model::limits::{
-    CONTROL_PERIOD, DEPLOYMENT_ATTEMPTS_MAX, HOST_LEASE, HOST_RENEWAL, REQUEST_TIMEOUT_MAX, RUN_NEWS_MAX,
-    RUN_PAGE_BYTES, SCHEDULE_PAUSE, SMALL_BYTES_MAX, TICK, WORKER_ATTEMPT,
+    CONTROL_PERIOD, DEPLOYMENTS_MAX, HOST_LEASE, HOST_RENEWAL, REQUEST_TIMEOUT_MAX, SMALL_BYTES_MAX, TICK,
+    WORKER_ATTEMPT,
 };
 use cairn_model::proto::v1::command::Kind;
-use cairn_model::proto::v1::{
-    AttemptProgress, KeepHost, RecordRuns, Run, RunName, RunRecord, RunState, reply, run_record,
-};
+use cairn_model::proto::v1::{AttemptProgress, KeepHost, RecordRuns, Run, RunName, RunRecord, reply, run_record};
 use cairn_model::rules::auth::ROOT;
 use cairn_model::rules::workflow::PROTOCOL;
-use cairn_model::table::Read;
+use cairn_model::time::Monotonic;
 use cairn_model::wire::Wire as _;
 use cairn_state::command::Checked;
-use cairn_state::table::View;
 use cairn_state::workflow::object;
-use cairn_state::{command, format, workflow};
-use tokio::sync::{Notify, mpsc, oneshot};
+use cairn_state::{command, workflow};
+use tokio::sync::{Notify, oneshot};
 
 use self::endpoint::Signer;
 pub use self::registrar::Registrar;
+use self::runs::{Runs, needs_attempt};
 use self::site::Site;
 use crate::Server;
 
 const _: () = assert!(frame::VALUE_BYTES_MAX == cairn_model::limits::RUN_VALUE_BYTES_MAX);
-/// Each this many bytes of journal count as one more attempt, because the frames stay in memory if a deployment hangs.
-const WEIGHT_BYTES: u64 = 64 * 1024;
+/// How long a deployment counts as called after its last attempt, and so keeps an instance.
+const CALLED_FOR: Duration = Duration::from_secs(5);
 
 /// A member's running invoker.
 pub struct Invoker {
@@ -111,15 +113,14 @@ async fn serve(
             signer: Mutex::default(),
             is_stopping: false.into(),
             lease: lease::Lease::default(),
+            called: Mutex::default(),
         });
         tokio::select! {
             biased;
             _ = &mut stop => return Ok(()),
             registered = host.register() => registered?,
         }
-        let (done, finished) = mpsc::unbounded_channel();
-        let mut runs =
-            Runs { host: host.clone(), after: 0, sites: BTreeMap::new(), active: BTreeMap::new(), done, finished };
+        let mut runs = Runs::new(host.clone());
         tokio::select! {
             biased;
             _ = &mut stop => {}
@@ -127,7 +128,7 @@ async fn serve(
             failed = runs.follow() => return failed,
         }
         host.is_stopping.store(true, Ordering::Relaxed);
-        runs.active.values().for_each(|active| active.changed.notify_one());
+        runs.notify_all();
         tokio::select! {
             biased;
             followed = runs.follow() => if let Err(fault) = followed && !fault.is_corruption() {
@@ -136,9 +137,9 @@ async fn serve(
             () = host.keep_lease() => {}
             () = server.io.clock.sleep(grace) => {}
         }
-        if !runs.active.is_empty() {
+        if runs.count() > 0 {
             tracing::warn!(
-                calls = runs.active.len(),
+                calls = runs.count(),
                 ?grace,
                 "steps of deployments have not ended, and will be repeated; see --stop-grace"
             );
@@ -157,11 +158,17 @@ struct Host {
     signer: Mutex<(Bytes, Option<Arc<Signer>>)>,
     is_stopping: AtomicBool,
     lease: lease::Lease,
+    /// The deployments of jobs that have had attempts, and when their last one has ended; `None` while one is under way.
+    called: Mutex<BTreeMap<u32, Option<Monotonic>>>,
 }
 
 impl Host {
     fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    fn called(&self) -> MutexGuard<'_, BTreeMap<u32, Option<Monotonic>>> {
+        self.called.lock().expect("no code panics while it holds the deployments")
     }
 
     /// `None` if the outcome is unknown.
@@ -237,12 +244,14 @@ impl Host {
 
     /// Renews the lease until it is lost.
     async fn keep_lease(&self) {
-        let (clock, keep) =
-            (&self.server.io.clock, KeepHost { id: self.id, protocol: PROTOCOL, ..KeepHost::default() });
+        let clock = &self.server.io.clock;
         let mut next = clock.now() + HOST_RENEWAL;
         loop {
             clock.sleep_until(next).await;
             next = clock.now() + HOST_RENEWAL;
+            self.called().retain(|_, ended| ended.is_none_or(|at| clock.now().since(at) < CALLED_FOR));
+            let called = self.called().keys().copied().take(DEPLOYMENTS_MAX as usize).collect();
+            let keep = KeepHost { id: self.id, protocol: PROTOCOL, called, ..KeepHost::default() };
             if let Some(reply::Kind::Rejection(_)) = self.renew(&keep).await {
                 return tracing::info!("the invoker has lost its lease, and registers again");
             }
@@ -254,11 +263,8 @@ impl Host {
         self.say(run, position, run_record::Kind::Progress(progress)).await
     }
 
-    async fn say(&self, run: &Run, (number, seen): (u64, u64), said: run_record::Kind) -> bool {
-        let name = Some(RunName { workflow: run.workflow.clone(), id: run.id.clone() });
-        let (number, kind) = (run.recorded + number, Some(said));
-        let record = RunRecord { run: name, fence: run.fence, number, seen, kind, ..RunRecord::default() };
-        let request = RecordRuns { host: self.id, records: vec![record] };
+    async fn say(&self, run: &Run, position: (u64, u64), said: run_record::Kind) -> bool {
+        let request = RecordRuns { host: self.id, records: vec![record_of(run, position, said)], rooms: Vec::new() };
         loop {
             match self.execute(Kind::RecordRuns(request.clone())).await {
                 Some(reply::Kind::RecordRuns(reply)) => return reply.fenced.is_empty(),
@@ -278,143 +284,15 @@ impl Host {
     }
 }
 
-/// The runs of one deployment.
-struct Queue {
-    site: Arc<Site>,
-    /// The weight of the attempts under way.
-    load: u64,
-    /// By number, so the oldest goes first.
-    due: BTreeMap<u64, RunName>,
-}
-
-struct Active {
-    fence: u64,
-    deployment: u32,
-    weight: u64,
-    changed: Arc<Notify>,
-    _task: TaskHandle,
-}
-
-/// The runs that are assigned to this invoker and need an attempt.
-struct Runs {
-    host: Arc<Host>,
-    /// The last change that was processed.
-    after: u64,
-    sites: BTreeMap<u32, Queue>,
-    active: BTreeMap<u64, Active>,
-    /// The number and the fencing token of each attempt that has ended, or its fault. `active` bounds them.
-    done: mpsc::UnboundedSender<Result<(u64, u64), Fault>>,
-    finished: mpsc::UnboundedReceiver<Result<(u64, u64), Fault>>,
-}
-
-fn needs_attempt(run: &Run, host: u64) -> bool {
-    run.host == host && run.state() == RunState::Running && !run.idle
-}
-
-impl Runs {
-    /// Follows the state. A stopping host passes due runs to other members, and returns when no attempt is left.
-    async fn follow(&mut self) -> Result<(), Fault> {
-        let is_stopping = self.host.is_stopping();
-        let server = self.host.server.clone();
-        loop {
-            let view = server.reader.shared_view()?;
-            let (seen, (runs, after)) = (
-                Index(view.0.applied_index),
-                workflow::changed(&view.1, self.host.id, self.after, limit!(RUN_NEWS_MAX))?,
-            );
-            let has_more = runs.len() >= limit!(RUN_NEWS_MAX);
-            self.after = after;
-            runs.into_iter().try_for_each(|run| self.on_changed(&view.1, run))?;
-            // A restored run may repeat its steps, so the operator must be able to cancel it first.
-            let is_held = cairn_state::restore::is_held(&view.0);
-            if !is_held && (!is_stopping || view.0.format >= format::LARGE_RUNS) {
-                self.start_due(&view.1)?;
-            }
-            if is_stopping && self.active.is_empty() {
-                return Ok(());
-            }
-            let is_unused = view.0.objects.is_none();
-            drop(view);
-            if is_unused {
-                // Without a deployment, a view for each entry would only add to the cost of every write.
-                server.io.clock.sleep(SCHEDULE_PAUSE).await;
-            }
-            tokio::select! {
-                biased;
-                Some(first) = self.finished.recv() => {
-                    let mut next = Some(first);
-                    while let Some((number, fence)) = next.transpose()? {
-                        self.remove(number, |active| active.fence == fence);
-                        next = self.finished.try_recv().ok();
-                    }
-                }
-                () = server.io.clock.sleep(Duration::ZERO), if has_more => {}
-                () = server.raft.wait(|status| (status.applied > seen).then_some(())) => {}
-            }
-        }
-    }
-
-    fn remove(&mut self, number: u64, is_meant: impl Fn(&Active) -> bool) {
-        if let Some((_, active)) = self.active.extract_if(number..=number, |_, active| is_meant(active)).next() {
-            self.sites.entry(active.deployment).and_modify(|queue| queue.load -= active.weight);
-        }
-    }
-
-    fn on_changed(&mut self, rows: &View, run: Run) -> Result<(), Fault> {
-        let is_due = needs_attempt(&run, self.host.id);
-        self.remove(run.number, |active| active.fence != run.fence || !is_due);
-        match self.active.get(&run.number) {
-            Some(active) => active.changed.notify_one(),
-            None if is_due => drop(
-                self.queue(rows, run.version)?.due.insert(run.number, RunName { workflow: run.workflow, id: run.id }),
-            ),
-            None => {}
-        }
-        Ok(())
-    }
-
-    /// Returns a deployment's queue, updated from the current state. A removed deployment has no URL.
-    fn queue(&mut self, rows: &impl Read, id: u32) -> Result<&mut Queue, Fault> {
-        let (deployment, io) = (object::deployment(rows, id)?.unwrap_or_default(), &self.host.server.io);
-        let site = |deployment| Arc::new(Site::new(io, deployment));
-        if !self.sites.contains_key(&id) {
-            let is_gone = |(id, queue): (&u32, &mut Queue)| {
-                queue.load == 0 && queue.due.is_empty() && matches!(object::deployment(rows, *id), Ok(None))
-            };
-            self.sites.retain(|id, queue| !is_gone((id, queue)));
-        }
-        let queue = self.sites.entry(id).or_insert_with(|| Queue {
-            site: site(deployment.clone()),
-            load: 0,
-            due: BTreeMap::new(),
-        });
-        if queue.site.deployment != deployment {
-            std::mem::replace(&mut queue.site, site(deployment)).set_crowded(true);
-        }
-        Ok(queue)
-    }
-
-    fn start_due(&mut self, rows: &View) -> Result<(), Fault> {
-        for (id, queue) in &mut self.sites {
-            while queue.load < DEPLOYMENT_ATTEMPTS_MAX as u64
-                && let Some((number, name)) = queue.due.pop_first()
-            {
-                let is_due = |run: &Run| run.number == number && run.version == *id && needs_attempt(run, self.host.id);
-                let Some(run) = workflow::find(rows, &name.workflow, &name.id)?.filter(is_due) else { continue };
-                let (fence, weight) = (run.fence, 1 + run.bytes.min(RUN_PAGE_BYTES as u64) / WEIGHT_BYTES);
-                let (host, site, done, changed) =
-                    (self.host.clone(), queue.site.clone(), self.done.clone(), Arc::new(Notify::new()));
-                let notified = changed.clone();
-                let work = async move {
-                    let ended = host.attempt(&site, &run, &notified).await;
-                    let _ = done.send(ended.map(|()| (number, fence)));
-                };
-                let _task = self.host.server.io.spawn.spawn("attempt", Box::pin(work));
-                queue.load += weight;
-                self.active.insert(number, Active { fence, deployment: *id, weight, changed, _task });
-            }
-            queue.site.set_crowded(!queue.due.is_empty());
-        }
-        Ok(())
+/// The record with this number in an attempt.
+fn record_of(run: &Run, (number, seen): (u64, u64), said: run_record::Kind) -> RunRecord {
+    let name = Some(RunName { workflow: run.workflow.clone(), id: run.id.clone() });
+    RunRecord {
+        run: name,
+        fence: run.fence,
+        number: run.recorded + number,
+        seen,
+        kind: Some(said),
+        ..RunRecord::default()
     }
 }

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use cairn_model::backoff::Backoff;
-use cairn_model::limits::{RUN_ERROR_BYTES_MAX, RUN_KEPT_MAX, STACK_TRACE_BYTES_MAX};
+use cairn_model::limits::{RUN_ERROR_BYTES_MAX, RUN_KEPT_MAX, RUN_LOSSES_CEILING, STACK_TRACE_BYTES_MAX};
 use cairn_model::proto::restate as wire;
 use cairn_model::proto::restate::error::Behavior;
-use cairn_model::proto::v1::attempt_progress::{End, Failure};
+use cairn_model::proto::v1::attempt_progress::{Crash, End, Failure};
 use cairn_model::proto::v1::{DurableHandler, Run};
 use cairn_model::rules::task::cut;
+use cairn_model::rules::workflow::{STRIKES_MAX, losses_of};
 use cairn_state::workflow::object;
 
 const INACTIVITY: Duration = Duration::from_secs(60);
@@ -47,6 +48,22 @@ pub(super) fn next_attempt(run: &Run, handler: &DurableHandler, has_progressed: 
     let cap = Duration::from_millis(handler.retry_most_ms.unwrap_or(RETRY_MOST_MS));
     let pause_ms = Backoff::new(first, cap).nth_by(factor, before).as_millis() as u64;
     End::Failed(Failure { why, pause_ms, ..Failure::default() })
+}
+
+/// The end of an attempt during which the deployment's process has died. A step that has returned erases earlier crashes.
+pub(super) fn after_crash(run: &Run, end: End, crash: Crash, has_finished_step: bool) -> End {
+    let End::Failed(mut failure) = end else { return end };
+    let crashes = losses_of(run) + 1;
+    let strikes = run.strikes + u32::from(crash == Crash::Alone);
+    if !has_finished_step && (strikes >= STRIKES_MAX || crashes >= RUN_LOSSES_CEILING) {
+        sometimes!("a call that kills its deployment was quarantined");
+        let why = failure.why;
+        return End::Stuck(short(&format!(
+            "the deployment's process has died {crashes} times while it ran this call, last at {why}"
+        )));
+    }
+    failure.set_crash(if has_finished_step { Crash::AmongOthers } else { crash });
+    End::Failed(failure)
 }
 
 /// The end of an attempt whose SDK has reported an error.

@@ -15,6 +15,8 @@ use tower::ServiceExt as _;
 const PERIOD: Duration = Duration::from_secs(1);
 /// How long a probe waits for its response. A connection's own timeout is shorter.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a machine may take to refuse a connection.
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// What this member last saw of an endpoint. New calls prefer the earlier variants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,17 +81,28 @@ impl Probe {
         lock(&self.seen).unconnected_at > Some(since)
     }
 
-    /// Sends `GET /health` on a new connection, unless a probe is under way. Any response will do, whatever its status.
+    /// Whether the process is gone, just after a connection to it has broken. If only the network has failed, a new
+    /// connection works, or gets no answer.
+    pub(super) async fn has_died(&self) -> bool {
+        matches!(self.io.clock.timeout(REFUSAL_TIMEOUT, self.request()).await, Ok(Err(_)))
+    }
+
+    /// Sends `GET /health` on a new connection. Any response will do, whatever its status.
+    fn request(&self) -> impl Future<Output = Result<http::Response<Body>, ChannelError>> + use<> {
+        let channel = self.io.network.connect_url(&self.url.parse().unwrap_or_default(), self.is_http1);
+        channel.oneshot(Request::get(format!("{}/health", self.url)).body(Body::empty()).unwrap_or_default())
+    }
+
+    /// Probes in the background, unless that is under way.
     fn start(&self) {
         if std::mem::replace(&mut lock(&self.seen).is_probing, true) {
             return;
         }
-        let channel = self.io.network.connect_url(&self.url.parse().unwrap_or_default(), self.is_http1);
-        let request = Request::get(format!("{}/health", self.url)).body(Body::empty()).unwrap_or_default();
+        let response = self.request();
         let (clock, seen) = (self.io.clock.clone(), self.seen.clone());
         let probe = async move {
             let began = clock.now();
-            match clock.timeout(TIMEOUT, channel.oneshot(request)).await {
+            match clock.timeout(TIMEOUT, response).await {
                 Ok(Ok(_)) => lock(&seen).reach = Reach::Answers,
                 Ok(Err(ChannelError::Connect(_))) => {
                     let mut seen = lock(&seen);

@@ -14,6 +14,7 @@ use cairn_state::workflow::object::jobs;
 use tokio::sync::{Notify, Semaphore};
 
 use super::endpoint::Endpoint;
+use super::trials::Trials;
 
 pub(super) struct Site {
     pub(super) deployment: Deployment,
@@ -24,6 +25,7 @@ pub(super) struct Site {
     /// Runs wait for their turn: handlers that only wait are to suspend.
     is_crowded: AtomicBool,
     pub(super) crowded: Notify,
+    pub(super) trials: Trials,
 }
 
 pub(super) enum Standing {
@@ -59,6 +61,7 @@ impl Site {
             buffer,
             is_crowded: false.into(),
             crowded: Notify::new(),
+            trials: Trials::default(),
         }
     }
 

@@ -20,6 +20,7 @@ use cairn_model::rules::auth::Rights;
 use cairn_model::rules::format;
 use cairn_model::rules::kv::{NoAnswer, prefix_end};
 
+use crate::apply::service::gate;
 use crate::apply::{Apply, kv, lease, service};
 use crate::rows;
 use crate::rows::actor::{find_node, get, nodes, own_node, proof};
@@ -39,7 +40,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeActors, user: &str) 
         return Err(KvReject::Corrupt.into());
     }
     if let Change::Put(put) = change {
-        let reply = put_node(apply, request, put, rights)?;
+        let reply = put_node(apply, request, put, (user, rights))?;
         if reply.incarnation > 0 && apply.has(format::ACTOR_TRIALS) {
             service::trial::note_node(apply, &request.node, put, user)?;
         }
@@ -48,7 +49,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeActors, user: &str) 
     let node = own_node(&kv::current(apply), &request.node, &request.secret)?;
     let mut reply = ChangeActorsReply { incarnation: node.incarnation, ..Default::default() };
     match change {
-        Change::Renew(_) => lease::renew(apply, node.lease)?,
+        Change::Renew(_) => renew(apply, &node)?,
         Change::Remove(_) => drop(lease::revoke(apply, &LeaseRevokeRequest { id: node.lease.0 })??),
         Change::Claims(all) => {
             reply.claims = all.claims.iter().map(|it| claim(apply, &node, it, rights)).collect::<Result<_, _>>()?;
@@ -63,14 +64,16 @@ fn put_node(
     apply: &mut Apply<'_>,
     request: &ChangeActors,
     put: &PutActorNode,
-    rights: Rights<'_>,
+    (user, rights): (&str, Rights<'_>),
 ) -> Result<ChangeActorsReply, NoAnswer> {
     rights.read(DIRECTORY.as_bytes(), &prefix_end(DIRECTORY.as_bytes()))?;
     for states in put.kinds.iter().map(|kind| format!("{STATES}{kind}/").into_bytes()) {
         rights.read(&states, &prefix_end(&states)).and(rights.write(&states, &prefix_end(&states)))?;
     }
-    let PutActorNode { address, certificate, kinds, ttl_s, is_update, task: _ } = put.clone();
-    let record = Record { address, certificate, kinds, proof: proof(&request.secret) };
+    let PutActorNode { address, certificate, kinds, ttl_s, is_update, task } = put.clone();
+    let task = gate::instance_of(apply, user, task)?.map(|(task, _)| task);
+    let is_standby = task.map_or(Ok(false), |task| gate::holds_back(apply, task))?;
+    let record = Record { address, certificate, kinds, proof: proof(&request.secret), task, is_standby };
     let found = if is_update {
         Some(own_node(&kv::current(apply), &request.node, &request.secret)?)
     } else {
@@ -103,11 +106,30 @@ fn put_node(
     let key = format!("{NODES}{}", request.node);
     // A repeated registration may arrive after an update.
     if is_update || found.is_none() {
-        let value = serde_json::to_string(&record).expect("strings become JSON");
-        kv::set_leased(apply, &key, Some((value, LeaseId(lease))))?;
+        write_record(apply, &request.node, &record, LeaseId(lease))?;
     }
     let incarnation = get(&kv::current(apply), &key)?.unwrap_or_default().create_revision.cast_unsigned();
     Ok(ChangeActorsReply { incarnation, ..Default::default() })
+}
+
+fn write_record(apply: &mut Apply<'_>, node: &str, record: &Record, lease: LeaseId) -> Result<(), NoAnswer> {
+    let value = serde_json::to_string(record).expect("strings become JSON");
+    kv::set_leased(apply, &format!("{NODES}{node}"), Some((value, lease)))
+}
+
+/// Renews a node's lease, and notes whether it is a standby.
+fn renew(apply: &mut Apply<'_>, node: &NodeEntry) -> Result<(), NoAnswer> {
+    lease::renew(apply, node.lease)?;
+    let Some(task) = node.record.task.filter(|_| apply.has(format::VERSION_GATE)) else { return Ok(()) };
+    let is_standby = gate::holds_back(apply, task)?;
+    if is_standby == node.record.is_standby {
+        return Ok(());
+    }
+    match write_record(apply, &node.name, &Record { is_standby, ..node.record.clone() }, node.lease) {
+        // A full store must not cost the node its lease.
+        Err(NoAnswer::Rejected(_)) => Ok(()),
+        written => written,
+    }
 }
 
 /// Creates a key if it is absent, or removes the node's own. Both are idempotent.

@@ -146,6 +146,25 @@ fn drop_format_10(command: &mut v1::Command) {
             steps.flat_map(|step| &mut step.options).for_each(of_options);
         }
         Some(v1::command::Kind::RevertJob(revert)) => revert.deploy.clear(),
+        Some(v1::command::Kind::KeepHost(keep)) => (keep.task, keep.called) = Default::default(),
+        Some(v1::command::Kind::ChangeRun(v1::ChangeRun {
+            change: Some(v1::change_run::Change::Resume(it)), ..
+        })) => {
+            it.version = None;
+        }
+        Some(v1::command::Kind::RecordRuns(request)) => {
+            request.rooms.clear();
+            for said in request.records.iter_mut().flat_map(|record| &mut record.kind) {
+                match said {
+                    v1::run_record::Kind::Release(it) => it.lacks_room = false,
+                    v1::run_record::Kind::Progress(v1::AttemptProgress {
+                        end: Some(v1::attempt_progress::End::Failed(failure)),
+                        ..
+                    }) => failure.crash = 0,
+                    _ => {}
+                }
+            }
+        }
         Some(v1::command::Kind::PutProject(put)) => {
             put.deploy.clear();
             if let Some(project) = &mut put.project {

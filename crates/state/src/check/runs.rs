@@ -14,10 +14,10 @@ use crate::rows::task;
 use crate::rows::workflow::index::index_slots;
 use crate::rows::workflow::{host, object, settings};
 use crate::schema::{
-    BLOCKED_RUNS, CHARGED_RUNS, CHILD_RESULTS, DROPPED_TASKS, EXTRA_CHILDREN, EXTRA_PROMISES, EXTRA_TIMERS,
-    FAILED_RUNS, QUEUED_RUNS, RETRYING_RUNS, RUN_ENTRIES, RUN_HOSTS, RUNS, RunKey, SERVED_VERSIONS, SERVING_HOSTS,
-    SIGNAL_KEYS, SIGNAL_ORDER, STUCK_RUNS, SUSPECT_RUNS, ServedKey, TASK_WAITERS, TaskWaiterKey, WORKFLOWS,
-    WorkflowVersion,
+    BLOCKED_RUNS, CHARGED_RUNS, CHILD_RESULTS, DROPPED_TASKS, DUE_RUNS, EXTRA_CHILDREN, EXTRA_PROMISES, EXTRA_TIMERS,
+    FAILED_RUNS, HOST_ROOMS, QUEUED_RUNS, RETRYING_RUNS, RUN_ENTRIES, RUN_HOSTS, RUNS, RunKey, SERVED_VERSIONS,
+    SERVING_HOSTS, SIGNAL_KEYS, SIGNAL_ORDER, STUCK_RUNS, SUSPECT_RUNS, ServedKey, TASK_WAITERS, TaskWaiterKey,
+    WORKFLOWS, WorkflowVersion,
 };
 use crate::wording::frozen;
 
@@ -61,7 +61,9 @@ pub(crate) fn check(check: &mut Check<'_>) -> Result<(), Fault> {
     check.retain(DROPPED_TASKS.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
     check.retain(CHILD_RESULTS.all(), |_, row| Ok(numbers.contains(&row.key()?.run)))?;
     check.retain(TASK_WAITERS.all(), |check, row| is_live_task(check, row.key()?.task.0))?;
+    check.retain(HOST_ROOMS.all(), |check, row| RUN_HOSTS.contains(&check.rows, row.key()?.host))?;
 
+    check.no_others(DUE_RUNS.all())?;
     check.no_others(STUCK_RUNS.all())?;
     check.no_others(BLOCKED_RUNS.all())?;
     check.no_others(QUEUED_RUNS.all())?;

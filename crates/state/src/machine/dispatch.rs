@@ -192,6 +192,12 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
         command::Kind::ChangeInstances(change) => {
             Ok(reply::Kind::ChangeInstances(v1::ChangeInstancesReply { done: service::change(apply, change)? }))
         }
+        command::Kind::ChangeRun(change)
+            if let Some(v1::change_run::Change::Resume(v1::ResumeRun { version: Some(version), .. })) =
+                change.change =>
+        {
+            answer(workflow::move_to_version(apply, change, version)?, reply::Kind::ChangeRun)
+        }
         command::Kind::ChangeRun(change) => answer(workflow::change(apply, change, user)?, reply::Kind::ChangeRun),
         command::Kind::KeepHost(keep) => answer(workflow::keep_host(apply, keep, user)?, reply::Kind::KeepHost),
         command::Kind::RecordRuns(record) => answer(workflow::record(apply, record, user)?, reply::Kind::RecordRuns),

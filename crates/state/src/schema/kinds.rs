@@ -67,7 +67,9 @@ pub fn decodes(table: Table, key: &[u8], value: &[u8]) -> bool {
             EXTRA_CHILDREN,
             EXTRA_PROMISES,
             DROPPED_TASKS,
-            CHILD_RESULTS
+            CHILD_RESULTS,
+            DUE_RUNS,
+            HOST_ROOMS
         ),
         Table::Namespaces => any_of!(NAMESPACE_ROWS),
         Table::Tokens => any_of!(TOKENS),

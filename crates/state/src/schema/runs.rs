@@ -22,13 +22,17 @@ pub(crate) const RUN_HOSTS: TableOf<u64, Proto<RunHost>> = TableOf::new(Table::R
 pub(crate) const SERVED_VERSIONS: TableOf<ServedKey, Proto<ServedRow>> = TableOf::new(Table::Served);
 /// The hosts that serve a version, each with the newest protocol that it speaks.
 pub(crate) const SERVING_HOSTS: TableOf<ServedKey, HostProtocol> = TableOf::new(Table::Served);
+/// How many more runs of a workflow a host takes. Without a row it takes any number.
+pub(crate) const HOST_ROOMS: TableOf<RoomKey, Plain<u32>> = TableOf::tagged(Table::RunIndexes, 18);
 
 // These indexes follow from a run's row.
 
 /// The runs that are assigned to each host.
 pub(crate) const RUNS_HOSTED: TableOf<HostedKey, RunKey> = TableOf::new(Table::RunsHosted);
-/// The runs that wait for a host.
+/// The runs that have waited for a host since an earlier format than 10.
 pub(crate) const RUNS_WAITING: TableOf<WaitingKey, RunKey> = TableOf::new(Table::RunsWaiting);
+/// The runs that wait for a host with room, in the order in which they became due.
+pub(crate) const DUE_RUNS: TableOf<DueKey, RunKey> = TableOf::tagged(Table::RunIndexes, 17);
 /// The pending timers that runs' rows list.
 pub(crate) const RUN_TIMERS: TableOf<TimerKey, RunKey> = TableOf::new(Table::RunTimers);
 /// The ended runs that are not calls. Their time is a day before their deletion.
@@ -94,6 +98,27 @@ key! {
 key! {
     /// A run under the version that its host must serve.
     struct WaitingKey<'a> { version: WorkflowVersion<'a>, run: u64 }
+}
+
+key! {
+    /// Runs that the same hosts can take.
+    struct Queue<'a> {
+        /// Its number is the deployment of a call.
+        version: WorkflowVersion<'a>,
+        is_deployed: bool,
+        /// No host has had these runs, so they get the newest version that is served.
+        is_unversioned: bool,
+    }
+}
+
+key! {
+    /// A run in its queue, after the steady calendar time at which it became due.
+    struct DueKey<'a> { queue: Queue<'a>, since_ms: u64, run: u64 }
+}
+
+key! {
+    /// A workflow on a host, or a deployment's service on an invoker.
+    struct RoomKey<'a> { host: u64, deployment: u32, workflow: &'a str }
 }
 
 key! {

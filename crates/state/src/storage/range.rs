@@ -24,6 +24,12 @@ pub struct Range<K, V> {
     bounds: KeyRange,
 }
 
+impl<K, V> Clone for Range<K, V> {
+    fn clone(&self) -> Self {
+        Self { kind: self.kind, bounds: self.bounds.clone() }
+    }
+}
+
 impl<K: Key, V: Codec> TableOf<K, V> {
     /// All rows of this kind.
     pub fn all(self) -> Range<K, V> {

@@ -105,6 +105,13 @@ codes! {
     NoRestoreTarget { owner: &'a str, reason: String } = "no_restore_target", Reject::Conflict
         => format!("{owner} could not run on a restored volume: {reason}");
 
+    VersionNotServed { workflow: &'a str, version: u64 } = "version_not_served", Reject::Conflict
+        => format!("no live host serves version {version} of {workflow}");
+    MoveInStep { workflow: &'a str, id: &'a str } = "move_in_step", Reject::Conflict
+        => format!("run {workflow}/{id} may be in a step on its host; first: cairn workflow pause {workflow}/{id}");
+    MoveOfDeployedCall { workflow: &'a str, id: &'a str } = "move_of_deployed_call", Reject::Conflict
+        => format!("run {workflow}/{id} is a call of a deployment, and moves with --deployment");
+
     DeployNotFound { deploy: &'a str } = "deploy_not_found", Reject::NotFound => format!("deploy {deploy}");
     DeployNotRunning { deploy: &'a str } = "deploy_not_running", Reject::Conflict
         => format!("deploy {deploy} has ended; see: cairn deploy status {deploy}");

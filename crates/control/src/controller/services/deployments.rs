@@ -1,9 +1,13 @@
 //! A job that is a deployment: which instance is asked for its services, and which retired ones stay for their runs.
 
+use std::collections::BTreeSet;
+
 use cairn_model::error::Fault;
+use cairn_model::limits::JOB_DEPLOYMENTS_MAX;
 use cairn_model::proto::v1::{ChangeInstances, JobDeployment};
+use cairn_state::workflow::dispatch;
 use cairn_state::workflow::object::{self, jobs};
-use cairn_state::{publish, service, task};
+use cairn_state::{format, publish, service, task};
 
 use super::view::{Seen, ServiceView};
 
@@ -45,6 +49,29 @@ impl ServiceView<'_> {
         self.instances.iter().filter(move |seen| seen.instance.program == program).filter(stays)
     }
 
+    /// Chooses the old deployments that go without instances. Those whose runs are due come first, and then those that
+    /// have an instance already. An instance with calls under way is never stopped for another.
+    pub(super) fn find_dormant(&self) -> Result<BTreeSet<u64>, Fault> {
+        let awake_max = limit!(JOB_DEPLOYMENTS_MAX).max(2);
+        if self.job.deployments.len() <= awake_max || self.cluster.head.format < format::DORMANT_DEPLOYMENTS {
+            return Ok(BTreeSet::new());
+        }
+        let good = self.good.as_ref().map_or(0, service::program_of);
+        let called = dispatch::called_deployments(self.cluster.rows)?;
+        let mut ranked = Vec::new();
+        for old in self.job.deployments.iter().filter(|it| ![self.program, good].contains(&it.program)) {
+            let has_instance =
+                self.instances.iter().any(|it| it.instance.program == old.program && !it.task.stop_wanted);
+            ranked.push((called.contains(&old.id), has_instance, old.id, old.program));
+        }
+        ranked.sort_unstable();
+        let surplus = ranked.into_iter().rev().skip(awake_max - 1);
+        Ok(surplus
+            .filter(|(is_called, has_instance, ..)| !(*is_called && *has_instance))
+            .map(|(.., program)| program)
+            .collect())
+    }
+
     /// Whether a retired instance stays, because its deployment has runs or may get some.
     pub(super) fn keeps(&self, seen: &Seen) -> bool {
         let mut healthy = self.staying(seen.instance.program).filter(|other| other.is_healthy());
@@ -58,7 +85,8 @@ impl ServiceView<'_> {
             }
             false => !self.needs_successor(seen) || healthy.next().is_none(),
         };
-        is_needed && self.is_registered(seen) && !seen.is_silent() && !self.wanted.is_empty()
+        let is_dormant = self.dormant.contains(&seen.instance.program);
+        is_needed && !is_dormant && self.is_registered(seen) && !seen.is_silent() && !self.wanted.is_empty()
     }
 
     /// Removes old deployments without runs, and gives those with runs an instance. True if any is left to look at.
@@ -72,6 +100,7 @@ impl ServiceView<'_> {
             has_old = true;
             match object::first_run(self.cluster.rows, old.id)? {
                 None if old.program != good && has_successor => change.undeploy.push(old.id),
+                Some(_) if self.dormant.contains(&old.program) => {}
                 Some(_) if may_begin && self.staying(old.program).next().is_none() => change.begin_kept.push(old.id),
                 _ => {}
             }

@@ -176,6 +176,8 @@ pub(super) struct ServiceView<'a> {
     pub(super) wanted: BTreeSet<u32>,
     /// Of the newest version, if that is a deployment; otherwise 0.
     pub(super) program: u64,
+    /// The programs of the old deployments that are to have no instance, although they have runs.
+    pub(super) dormant: BTreeSet<u64>,
     /// Some instances have changed templates, and wait for a service that those read.
     pub(super) awaits_dependency: bool,
     /// With `update.halts`: the places whose data a later version than the good one may have changed.
@@ -223,6 +225,7 @@ impl<'a> ServiceView<'a> {
             job,
             spec,
             phase: Phase::of(job, spec),
+            dormant: BTreeSet::new(),
             awaits_dependency: false,
             is_restarting: false,
             first_replaced: None,
@@ -246,6 +249,7 @@ impl<'a> ServiceView<'a> {
         view.is_restarting = has_old_files || counted().any(is_replaced);
         view.first_replaced = counted().filter(|seen| view.awaits_successor(seen)).map(|seen| seen.task.id).min();
         view.awaits_dependency = has_old_files && view.is_dependency_away()?;
+        view.dormant = view.find_dormant()?;
         Ok(view)
     }
 

@@ -47,6 +47,12 @@ pub struct Record {
     pub kinds: Vec<String>,
     /// The SHA-256 of its secret.
     pub proof: String,
+    /// From format 10 on: the instance of a service that runs it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub task: Option<u64>,
+    /// Its version of that service is not proven, so it activates only the kinds that no other node serves.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_standby: bool,
 }
 
 /// One incarnation of an actor node.

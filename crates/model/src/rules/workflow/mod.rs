@@ -10,8 +10,8 @@ pub use self::bounds::Bounds;
 use super::task;
 use crate::error::Reject;
 use crate::limits::{
-    DEPLOYMENT_SERVICES_MAX, HOST_SERVES_MAX, OPERATIONS_MAX, RUN_ID_BYTES_MAX, RUN_KEPT_MAX, RUN_KEPT_MIN,
-    RUN_LOSSES_MAX, RUN_RECORDS_MAX, RUN_VALUE_BYTES_MAX, RUNS_LIVE_MAX, WORKFLOW_NAME_BYTES_MAX,
+    DEPLOYMENT_SERVICES_MAX, DEPLOYMENTS_MAX, HOST_SERVES_MAX, OPERATIONS_MAX, RUN_ID_BYTES_MAX, RUN_KEPT_MAX,
+    RUN_KEPT_MIN, RUN_LOSSES_MAX, RUN_RECORDS_MAX, RUN_VALUE_BYTES_MAX, RUNS_LIVE_MAX, WORKFLOW_NAME_BYTES_MAX,
 };
 use crate::proto::v1::change_run::Change;
 use crate::proto::v1::run_record::Kind as Said;
@@ -178,6 +178,9 @@ pub fn check_change_within(change: &ChangeRun, most: usize) -> Result<(), Reject
             invalid("to", "give either the name of a step, or the number of a call from 1".into())
         }
         Some(Change::Cancel(_) | Change::Retry(_) | Change::Reset(_) | Change::Delete(_)) => Ok(()),
+        Some(Change::Resume(it)) if it.deployment.is_some() && it.version.is_some() => {
+            invalid("version", "a run moves either to a version or to a deployment".into())
+        }
         Some(Change::Pause(_) | Change::Resume(_)) => Ok(()),
     }
 }
@@ -202,6 +205,9 @@ pub fn check_host(keep: &KeepHost) -> Result<(), Reject> {
     if keep.label.len() > 255 {
         return invalid("label", format!("{} bytes; at most 255", keep.label.len()));
     }
+    if keep.called.len() > DEPLOYMENTS_MAX as usize {
+        return invalid("called", format!("{} deployments; at most {DEPLOYMENTS_MAX}", keep.called.len()));
+    }
     if keep.objects.len() > DEPLOYMENT_SERVICES_MAX {
         return invalid("objects", format!("{}; at most {DEPLOYMENT_SERVICES_MAX}", keep.objects.len()));
     }
@@ -215,9 +221,17 @@ pub fn check_host(keep: &KeepHost) -> Result<(), Reject> {
     keep.serves.iter().try_for_each(|served| check_workflow(&served.workflow))
 }
 
-/// Whether the next loss can quarantine the run.
+/// A run is quarantined when it has this many strikes.
+pub const STRIKES_MAX: u32 = 2;
+
+/// How many processes have died while they executed a run: workflow hosts, or instances of its deployment.
+pub fn losses_of(run: &Run) -> u32 {
+    run.losses + run.invocation.as_ref().map_or(0, |it| it.crashes)
+}
+
+/// Whether the next loss can give the run a strike.
 pub fn is_on_trial(run: &Run) -> bool {
-    run.losses + 1 >= RUN_LOSSES_MAX
+    losses_of(run) + 1 >= RUN_LOSSES_MAX
 }
 
 /// Whether a run passes the filters of a listing.
@@ -236,6 +250,10 @@ pub fn check_records(request: &RecordRuns) -> Result<(), Reject> {
     if request.records.len() > RUN_RECORDS_MAX {
         return invalid("records", format!("{}; at most {RUN_RECORDS_MAX}", request.records.len()));
     }
+    if request.rooms.len() > HOST_SERVES_MAX {
+        return invalid("rooms", format!("{}; at most {HOST_SERVES_MAX}", request.rooms.len()));
+    }
+    request.rooms.iter().try_for_each(|room| check_workflow(&room.workflow))?;
     request.records.iter().try_for_each(|record| {
         if record.call > u32::MAX.into() {
             return invalid("call", format!("{}; at most {}", record.call, u32::MAX));

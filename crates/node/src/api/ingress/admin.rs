@@ -229,7 +229,7 @@ impl Ingress {
             "resume" => {
                 let to = parameter(parts, "deployment").map(|it| it.to_lowercase()).filter(|it| it != "keep");
                 let deployment = to.map(|it| parse_deployment(&it)).transpose().map_err(|why| (400, why))?;
-                (Change::Resume(ResumeRun { deployment }), 200)
+                (Change::Resume(ResumeRun { deployment, version: None }), 200)
             }
             _ => {
                 return Err((

@@ -82,7 +82,7 @@ impl Census {
         census.0.register("caller_load", "Seconds of write work a second, for the heaviest users and roles", loads);
         census.count_tasks(&head, &rows)?;
         census.count_jobs(&rows)?;
-        census.count_runs(&rows)?;
+        census.count_runs(&head, &rows, server.raft.cluster_time())?;
         census.count_addresses(&rows)?;
         Ok(census)
     }
@@ -146,13 +146,24 @@ impl Census {
         Ok(())
     }
 
-    fn count_runs(&mut self, rows: &View) -> Result<(), Fault> {
-        let all = workflow::counts(rows)?;
+    fn count_runs(
+        &mut self,
+        head: &cairn_model::proto::v1::Head,
+        rows: &View,
+        now: cairn_model::time::ClusterTime,
+    ) -> Result<(), Fault> {
+        let all = workflow::counts(head, rows, now)?;
         // Names of workflows need no escaping.
         let each = |of: fn(&workflow::Counts) -> u64| all.iter().map(move |(name, counts)| (name, of(counts)));
         for (name, help, values) in [
             ("workflow_runs_stuck", "Runs that wait for an operator", each(|it| it.stuck)),
             ("workflow_runs_hostless", "Runs whose version no live host serves", each(|it| it.hostless)),
+            ("workflow_runs_waiting", "Runs that wait until a host has room", each(|it| it.waiting)),
+            (
+                "workflow_queue_age_seconds",
+                "How long the oldest run has waited for a host",
+                each(|it| it.queue_age.as_secs()),
+            ),
             ("workflow_runs_blocked", "Runs that wait for a quota, a limit or a permission", each(|it| it.blocked)),
             ("workflow_runs_queued", "Runs beyond their workflow's limit of concurrent runs", each(|it| it.queued)),
         ] {

@@ -92,10 +92,12 @@ async fn cancel(mut call: Call) -> Answer {
 
 async fn retry(mut call: Call) -> Answer {
     let to = call.parameter::<String>("deployment", "a deployment")?;
-    match to.map(|it| parse_deployment(&it)).transpose().map_err(invalid)? {
-        None => change(&call, Change::Retry(RetryRun {})).await,
-        deployment => change(&call, Change::Resume(ResumeRun { deployment })).await,
+    let deployment = to.map(|it| parse_deployment(&it)).transpose().map_err(invalid)?;
+    let version = call.parameter("to_version", "a version")?;
+    if deployment.is_none() && version.is_none() {
+        return change(&call, Change::Retry(RetryRun {})).await;
     }
+    change(&call, Change::Resume(ResumeRun { deployment, version })).await
 }
 
 async fn pause(call: Call) -> Answer {

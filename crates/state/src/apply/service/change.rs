@@ -10,7 +10,7 @@ use cairn_model::rules::task::name;
 
 use super::{on_put, preparation, reserve, rollout, write};
 use crate::apply::workflow::object::jobs;
-use crate::apply::{Apply, event, room, save, task, volume, worker};
+use crate::apply::{Apply, event, room, save, task, volume, worker, workflow};
 use crate::rows::service::in_place;
 use crate::rows::service::prototype::prototype;
 use crate::rows::{self, job};
@@ -123,6 +123,8 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstances) -> Res
     }
     if change.is_good && job.good_version != job.version {
         rollout::mark_good(apply, &mut job)?;
+        workflow::review_standbys(apply, &job.name)?;
+        job = job::find(&apply.rows, &change.job)?.unwrap_or(job);
     }
     if change.is_fulfilled {
         job.asked_ms = 0;

@@ -21,6 +21,7 @@
 //! | `reports` | what workers and watchdogs report |
 
 mod change;
+pub(crate) mod gate;
 pub(crate) mod preparation;
 mod reports;
 mod reserve;

@@ -1,118 +1,35 @@
-//! Workflow hosts, which serve workflows under a lease, and the assignment of runs to them. When a lease expires, the
+//! Workflow hosts, which serve workflows under a lease. When a lease expires, the
 //! runs are reassigned without waiting for the host to exit: its later records carry a stale fencing token.
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::{Index, NodeId};
-use cairn_model::limits::{HOST_LEASE, HOST_RENEWAL, RUN_HOSTS_MAX, SUSPICION_SILENCE, TURN_RUNS_MAX, WORKFLOWS_MAX};
+use cairn_model::limits::{HOST_LEASE, RUN_HOSTS_MAX, TURN_RUNS_MAX, WORKFLOWS_MAX};
 use cairn_model::proto::v1::{KeepHost, KeepHostReply, Run, RunHost, RunState, Served};
 use cairn_model::rules::format;
 use cairn_model::rules::workflow::{self, PROTOCOL};
 use cairn_model::table::Read;
-use cairn_model::time::ClusterTime;
 
-use super::run::{self, is_durable, put, take_listed};
+use super::dispatch::place;
+use super::run::{is_durable, put, take_listed};
 use super::{object, quarantine, settings};
 use crate::apply::Apply;
 use crate::apply::namespace::{self, account};
+use crate::apply::service::gate;
 use crate::rows::namespace::store;
-use crate::rows::workflow::host::{find, is_served, listed_for, served_row, versions};
-use crate::rows::workflow::served_by;
+use crate::rows::workflow::host::{Newest, find, served_row, versions};
 use crate::rows::{self, calendar};
 use crate::schema::{
-    HostedKey, RUN_HOSTS, RUNS, RUNS_HOSTED, SERVED_VERSIONS, SERVING_HOSTS, ServedKey, WorkflowVersion,
+    HOST_ROOMS, HostedKey, RUN_HOSTS, RUNS, RUNS_HOSTED, SERVED_VERSIONS, SERVING_HOSTS, ServedKey, WorkflowVersion,
 };
-use crate::storage::OwnedRow;
 use crate::wording::frozen;
 
-/// The suspects that one assignment passes over. If more are late, the cluster itself is most likely slow.
-const SUSPECTS_PASSED_MAX: usize = 8;
 /// How many of the latest changes of runs are searched for calls that a suspect has not seen. Others wait for its lease.
 const RECENT_CHANGES: u64 = 4_096;
 
 /// The version that a new run gets: the newest that a live host serves, or else the newest that any ever served.
 pub(super) fn newest(apply: &Apply<'_>, workflow: &str) -> Result<Option<u32>, Fault> {
-    let mut live = None;
-    let mut ever = None;
-    let mut rest = listed_for(workflow);
-    while let Some(row) = rest.first(&apply.rows)? {
-        let version = row.key()?.version;
-        ever = Some(version.number);
-        if is_served(&apply.rows, workflow, version.number)? {
-            live = Some(version.number);
-        }
-        rest = listed_for(workflow).after(ServedKey { version, host: u64::MAX });
-    }
+    let Newest { live, ever } = rows::workflow::host::newest(&apply.rows, workflow)?;
     Ok(live.or(ever))
-}
-
-/// Assigns a run, round-robin, to a workflow host that serves its version and speaks its protocol, if there is one.
-pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
-    place_avoiding(apply, run, 0)
-}
-
-/// Whether any host could take a run.
-pub(super) fn could_take(apply: &Apply<'_>, run: &Run) -> Result<bool, Fault> {
-    Ok(SERVED_VERSIONS.at(served_by(run).key()).get(&apply.rows)?.is_some_and(|row| row.hosts > 0))
-}
-
-/// Like [`place`], but suspects and the host `avoided` come last.
-pub(super) fn place_avoiding(apply: &mut Apply<'_>, run: &mut Run, avoided: u64) -> Result<(), Fault> {
-    run.host = 0;
-    run.blocked.clear();
-    let version = served_by(run);
-    let slot = SERVED_VERSIONS.at(version.key());
-    let Some(mut served) = slot.get(&apply.rows)?.filter(|row| row.hosts > 0) else { return Ok(()) };
-    let after = |host| SERVING_HOSTS.under(version).after(ServedKey { version, host }).first(&apply.rows);
-    let mut next = None;
-    let mut suspects = Vec::new();
-    for _ in 0..served.hosts {
-        next = after(served.last)?;
-        if next.is_none() {
-            // The round starts again.
-            next = after(0)?;
-        }
-        served.last = match &next {
-            Some(row) => row.key()?.host,
-            None => 0,
-        };
-        // A released host gets a run with large values only if there is no other, and then reports it as stuck.
-        if run.has_large_values && !find(&apply.rows, served.last)?.is_some_and(|host| host.has_large_limits) {
-            continue;
-        }
-        let has_choice = served.hosts > 1 && apply.has(format::SUSPICION) && suspects.len() < SUSPECTS_PASSED_MAX;
-        if !has_choice || served.last != avoided && !is_suspect(apply, served.last)? {
-            suspects.clear();
-            break;
-        }
-        suspects.push((served.last, next.take()));
-    }
-    // All hosts are suspects. The first keeps the round going.
-    if let Some(first) = suspects.into_iter().next() {
-        (served.last, next) = first;
-    }
-    let Some(OwnedRow { value: protocol, .. }) = next else { return Ok(()) };
-    run.host = served.last;
-    if run.fence == 0 {
-        // No handler has seen this journal yet.
-        run.protocol = protocol;
-        run.has_large_limits = run::has_large_runs(apply)
-            && !rows::workflow::object::is_deployed(run)
-            && find(&apply.rows, run.host)?.is_some_and(|host| host.has_large_limits);
-    }
-    if apply.has(format::SUSPICION) && rows::workflow::object::is_deployed(run) {
-        run.placed_index = apply.head.applied_index + 1;
-    }
-    fence(apply, run);
-
-    slot.put(&mut apply.rows, &served)
-}
-
-/// Whether a host may be gone: its server is a suspect, its stream has closed, or its renewal is late.
-fn is_suspect(apply: &Apply<'_>, id: u64) -> Result<bool, Fault> {
-    let Some(host) = find(&apply.rows, id)? else { return Ok(false) };
-    let is_late =
-        ClusterTime(apply.head.cluster_time_ms) > ClusterTime(host.renewed_ms) + HOST_RENEWAL + SUSPICION_SILENCE;
-    Ok(is_late || host.is_suspect || apply.head.suspect_servers.contains(&host.member))
 }
 
 /// Notes that a host's stream has closed.
@@ -173,13 +90,16 @@ pub(crate) fn keep_host(
     user: &str,
 ) -> Result<Result<KeepHostReply, Reject>, Fault> {
     let protocol = if is_durable(apply) { keep.protocol.min(PROTOCOL) } else { 0 };
-    let reply = KeepHostReply { lease_ms: HOST_LEASE.as_millis() as u64, protocol };
+    let reply =
+        KeepHostReply { lease_ms: HOST_LEASE.as_millis() as u64, protocol, has_queue: apply.has(format::RUN_QUEUES) };
     let name = frozen::noun::host(keep.id);
     match find(&apply.rows, keep.id)? {
         Some(host) if host.user != user || host.gone => Ok(Err(Reject::Conflict(frozen::run::host_lost_lease(&name)))),
         Some(host) if keep.leaves => leave(apply, host, false).map(|_| Ok(reply)),
         Some(host) => {
-            Ok(renew(apply, RunHost { has_large_limits: keep.has_large_limits, ..host }, protocol)?.map(|()| reply))
+            let called = if host.member > 0 { keep.called.clone() } else { Vec::new() };
+            let host = RunHost { has_large_limits: keep.has_large_limits, called, ..host };
+            Ok(renew(apply, host, protocol)?.map(|()| reply))
         }
         // Runs need calendar time, which a new cluster does not have at once.
         None if keep.serves.is_empty() && keep.member == 0 || keep.leaves || calendar::now(&apply.head).is_none() => {
@@ -202,7 +122,37 @@ fn renew(apply: &mut Apply<'_>, mut host: RunHost, protocol: u32) -> Result<Resu
         host.protocol = protocol;
         set_listed(apply, &host, true)?;
     }
-    write(apply, &RunHost { renewed_ms: apply.head.cluster_time_ms, is_suspect: false, ..host }).map(Ok)
+    host.renewed_ms = apply.head.cluster_time_ms;
+    host.is_suspect = false;
+    write(apply, &host)?;
+    if host.task > 0 && gate::holds_back(apply, host.task)? != host.is_standby {
+        review_standbys(apply, &host.job)?;
+    }
+    Ok(Ok(()))
+}
+
+/// Makes standbys of the hosts of a job that its gate holds back, and lists the others.
+pub(crate) fn review_standbys(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> {
+    if job.is_empty() || !apply.has(format::VERSION_GATE) {
+        return Ok(());
+    }
+    let mut hosts = RUN_HOSTS.all().values(&apply.rows)?;
+    hosts.retain(|host| host.job == job && !host.gone);
+    let mut has_changed = false;
+    for host in &mut hosts {
+        if gate::holds_back(apply, host.task)? != host.is_standby {
+            set_listed(apply, host, false)?;
+            host.is_standby = !host.is_standby;
+            set_listed(apply, host, true)?;
+            write(apply, host)?;
+            has_changed = true;
+        }
+    }
+    // The newest live version of an object may be another one.
+    for host in hosts.iter().filter(|host| has_changed && !host.is_standby) {
+        object::put_hosted(apply, &host.objects)?;
+    }
+    Ok(())
 }
 
 fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -> Result<Result<(), Reject>, Fault> {
@@ -255,7 +205,13 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
     let id = keep.id;
     let label = keep.label.clone();
     let renewed_ms = apply.head.cluster_time_ms;
+    let instance = if member == 0 { gate::instance_of(apply, user, keep.task)? } else { None };
+    let objects = if instance.is_some() && protocol > 0 { keep.objects.clone() } else { Vec::new() };
+    let (task, job) = instance.unwrap_or_default();
     let host = RunHost {
+        task,
+        job,
+        objects,
         id,
         label,
         user: user.into(),
@@ -269,6 +225,7 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
     };
     set_listed(apply, &host, true)?;
     write(apply, &host)?;
+    review_standbys(apply, &host.job)?;
     if protocol > 0 {
         object::put_hosted(apply, &keep.objects)?;
     }
@@ -327,7 +284,8 @@ fn set_listed(apply: &mut Apply<'_>, host: &RunHost, is_listed: bool) -> Result<
 pub(super) fn drain(apply: &mut Apply<'_>, id: u64) -> Result<(), Fault> {
     let Some(host) = find(&apply.rows, id)?.filter(|host| !host.serves.is_empty()) else { return Ok(()) };
     set_listed(apply, &host, false)?;
-    write(apply, &RunHost { serves: Vec::new(), ..host })
+    write(apply, &RunHost { serves: Vec::new(), objects: Vec::new(), ..host.clone() })?;
+    review_standbys(apply, &host.job)
 }
 
 /// Deregisters a workflow host and starts to reassign its runs. Returns the number of runs handled.
@@ -338,6 +296,8 @@ pub(super) fn leave(apply: &mut Apply<'_>, mut host: RunHost, is_lost: bool) -> 
     }
     let host = RunHost { serves: Vec::new(), gone: true, is_lost: is_lost && is_durable(apply), ..host };
     write(apply, &host)?;
+    HOST_ROOMS.under(host.id).clear(&mut apply.rows)?;
+    review_standbys(apply, &host.job)?;
     reassign_runs(apply, &host, is_lost)
 }
 

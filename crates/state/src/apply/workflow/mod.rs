@@ -22,7 +22,8 @@
 //! | `settings` | each workflow's row: its limit of concurrent runs, and its retention |
 //! | `space` | runs that wait for their quota of stored bytes |
 //! | `retention` | deleting ended runs |
-//! | `host` | workflow hosts, their leases, and the assignment of runs |
+//! | `host` | workflow hosts, their leases, and which of them are standbys |
+//! | `dispatch` | the assignment of runs, and the queues of those that wait for a host |
 //! | `quarantine` | which run is to blame for lost hosts |
 //! | `turn` | the work that becomes due with time |
 //! | `record` | the records that workflow hosts report for their runs |
@@ -32,6 +33,7 @@
 mod cancel;
 mod change;
 pub(crate) mod damaged;
+mod dispatch;
 mod effect;
 mod end;
 mod host;
@@ -52,7 +54,8 @@ mod turn;
 pub(crate) use self::cancel::cancel_for_job;
 pub(crate) use self::change::{change, start_all, start_for_job};
 pub(crate) use self::effect::on_task_ended;
-pub(crate) use self::host::{keep_host, reassign_unseen, suspect_host};
+pub(crate) use self::host::{keep_host, reassign_unseen, review_standbys, suspect_host};
+pub(crate) use self::pause::move_to_version;
 pub(crate) use self::record::record;
 pub(crate) use self::settings::{configure, count_all_stuck, migrate};
 pub(crate) use self::turn::turn;

@@ -1,16 +1,16 @@
-//! An operator pauses a run, resumes it, or moves it to another deployment. A paused run is a stuck one with a mark.
+//! An operator pauses a run, resumes it, or moves it to another deployment or version. A paused run is a stuck one with a mark.
 
 use cairn_model::error::{Fault, Reject};
-use cairn_model::proto::v1::{ChangeRunReply, Run, RunState};
+use cairn_model::proto::v1::{ChangeRun, ChangeRunReply, Run, RunHost, RunState};
 use cairn_model::rules::workflow::is_ended;
 
 use super::change::Answer;
 use super::run::{self, has_large_runs, missing, put, take};
-use super::{host, object, quarantine};
+use super::{dispatch, host, object, quarantine};
 use crate::apply::Apply;
 use crate::rows;
 use crate::schema::RunKey;
-use crate::wording::frozen;
+use crate::wording::{Refusal, RefusalDetail, frozen};
 
 /// Whether the run has changed, or the end of a sentence that says why it cannot.
 type Changed = Result<Result<bool, String>, Fault>;
@@ -70,6 +70,54 @@ pub(super) fn resume(apply: &mut Apply<'_>, run: &mut Run, deployment: Option<u3
         moved => moved == Some(Ok(true)),
     };
     Ok(Ok(go_on(apply, run)? || is_moved))
+}
+
+/// Has a run of a workflow host replayed on another version, and resumes it if it is stuck or paused.
+pub(crate) fn move_to_version<'a>(
+    apply: &mut Apply<'_>,
+    ChangeRun { workflow, id, .. }: &'a ChangeRun,
+    version: u32,
+) -> Result<Result<ChangeRunReply, Refusal<'a>>, Fault> {
+    let Some(run) = rows::workflow::find(&apply.rows, workflow, id)? else {
+        return Ok(Err(missing(workflow, id).into()));
+    };
+    let serves = |host: RunHost| host.serves.iter().any(|it| it.workflow == *workflow && it.version == version);
+    let keeps_host = rows::workflow::host::find(&apply.rows, run.host)?.is_some_and(serves);
+    let is_moved = run.version != version;
+    if rows::workflow::object::is_deployed(&run) {
+        return Ok(Err(RefusalDetail::MoveOfDeployedCall { workflow, id }.into()));
+    }
+    if why_inactive(&run).is_none() && is_moved {
+        if !rows::workflow::host::is_served(&apply.rows, workflow, version)? {
+            return Ok(Err(RefusalDetail::VersionNotServed { workflow, version: version.into() }.into()));
+        }
+        // A host does not hear that a run has left it, and would go on with the step.
+        if run.host > 0 && !keeps_host && !run.idle && run.state() == RunState::Running {
+            return Ok(Err(RefusalDetail::MoveInStep { workflow, id }.into()));
+        }
+    }
+    let moved = change(apply, workflow, id, |apply, run| {
+        if let Some(why) = why_inactive(run) {
+            return Ok(Err(why));
+        }
+        if is_moved {
+            sometimes!("a run moved to another version");
+            if rows::workflow::dispatch::is_unversioned(run) {
+                run.due_since_ms = 0;
+            }
+            run.version = version;
+            if keeps_host {
+                host::fence(apply, run);
+            } else {
+                run.host = 0;
+            }
+            if run.host == 0 && run.state() == RunState::Running && !run.is_queued {
+                dispatch::place(apply, run)?;
+            }
+        }
+        Ok(Ok(go_on(apply, run)? || is_moved))
+    })?;
+    Ok(moved.map_err(Refusal::from))
 }
 
 fn why_inactive(run: &Run) -> Option<String> {

@@ -9,19 +9,22 @@
 //! A run gets a strike if it was on trial and the only suspect that executed on a lost host, and two if no other run
 //! executed there at all. Two strikes quarantine it. Losses and strikes are erased once its steps have returned.
 //! When a run is quarantined, the hosts that were lost with it stop counting against its neighbours.
+//!
+//! The crashes of a deployment's process count in the same way. There the invoker weighs the evidence (`invoker::trials`).
 
 use cairn_model::error::Fault;
 use cairn_model::limits::{RUN_LOSSES_CEILING, RUN_LOSSES_MAX, TURN_RUNS_MAX};
+use cairn_model::proto::v1::attempt_progress::Crash;
 use cairn_model::proto::v1::{Run, RunHost, RunState};
+use cairn_model::rules::workflow::STRIKES_MAX;
 
+use super::dispatch;
 use super::run::{has_large_runs, put, take};
-use super::{host, object, settings};
+use super::{object, settings};
 use crate::apply::Apply;
 use crate::schema::{RUNS, RUNS_HOSTED, RunKey, STUCK_RUNS, SUSPECT_RUNS, SuspectKey};
 use crate::storage::OwnedRow;
 use crate::wording::frozen;
-
-const STRIKES_MAX: u32 = 2;
 
 /// Weighs the evidence of a host that was just lost, before its runs are reassigned.
 pub(super) fn judge(apply: &mut Apply<'_>, host: &mut RunHost) -> Result<(), Fault> {
@@ -103,7 +106,15 @@ pub(super) fn count_loss(apply: &Apply<'_>, run: &mut Run, host: &RunHost, is_lo
     is_guilty
 }
 
+/// Counts the death of a deployment's process during a call's attempt.
+pub(super) fn count_crash(run: &mut Run, crash: Crash) {
+    run.invocation.iter_mut().for_each(|it| it.crashes = it.crashes.saturating_add(1));
+    run.is_prime_suspect = matches!(crash, Crash::AfterStart | Crash::Alone);
+    run.strikes = run.strikes.saturating_add(u32::from(crash == Crash::Alone));
+}
+
 pub(super) fn clear(run: &mut Run) {
+    run.invocation.iter_mut().for_each(|it| it.crashes = 0);
     (run.losses, run.strikes, run.is_prime_suspect, run.lost_host, run.lost_hosts) = Default::default();
 }
 
@@ -140,5 +151,5 @@ pub(super) fn resume(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> 
         return settings::readmit(apply, run);
     }
     run.set_state(RunState::Running);
-    host::place(apply, run)
+    dispatch::place(apply, run)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cairn_model::error::{Fault, Reject};
-use cairn_model::limits::{RUN_CHILDREN_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX};
+use cairn_model::limits::{RUN_CHILDREN_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX, TURN_RUNS_MAX};
 use cairn_model::proto::v1::run_entry::Kind;
 use cairn_model::proto::v1::run_record::Kind as Said;
 use cairn_model::proto::v1::{
@@ -14,6 +14,7 @@ use cairn_model::rules::damage::Subject;
 use cairn_model::rules::format;
 use cairn_model::rules::workflow::{Bounds, child_call_name, is_ended, signals};
 
+use super::dispatch;
 use super::effect::{self, Outcome};
 use super::end::end;
 use super::run::{
@@ -98,6 +99,12 @@ pub(crate) fn record(
         }
         reply.taken += 1;
     }
+    if !request.rooms.is_empty() {
+        for room in &request.rooms {
+            dispatch::set_room(apply, request.host, room)?;
+        }
+        dispatch::place_waiting(apply, limit!(TURN_RUNS_MAX))?;
+    }
     Ok(Ok(reply))
 }
 
@@ -129,6 +136,9 @@ fn apply_record(
     let is_status = matches!(record.kind, Some(Said::Waits(_) | Said::StepFailed(_) | Said::Release(_)));
     if let Some(said @ (Said::Change(_) | Said::Child(_) | Said::Operation(_))) = &record.kind {
         run.has_large_values |= run.has_large_limits && said.encoded_len() > Bounds::SMALL.value;
+    }
+    if !matches!(record.kind, Some(Said::Release(_))) {
+        run.due_since_ms = 0;
     }
     if !is_status {
         // The handler has moved, and may have taken signals. Its host reports again when it waits.
@@ -199,11 +209,7 @@ fn apply_record(
             note_status(apply, run, record, waits, host);
             signal::note_unread(apply, run, record)?;
         }
-        Said::Release(_) => {
-            sometimes!("a stopping host released a run");
-            host::drain(apply, host.id)?;
-            host::place(apply, run)?;
-        }
+        Said::Release(it) => dispatch::release(apply, run, it.lacks_room)?,
     }
     if run.state() == RunState::Running
         && !rows::workflow::object::is_deployed(run)
@@ -346,10 +352,11 @@ fn restart(apply: &mut Apply<'_>, run: &mut Run, end: &RunEnd) -> Result<(), Fau
         run.cancelled = unused.iter().any(|entry| entry.kind() == Kind::Cancel);
         (run.fence, run.protocol, run.settled, run.signals_set_aside, run.pending, run.trouble) = Default::default();
         quarantine::clear(run);
-        if end.upgrade
-            && let Some(newest) = host::newest(apply, &run.workflow)?
-        {
-            run.version = newest;
+        if end.upgrade {
+            let newest = workflow::host::newest(&apply.rows, &run.workflow)?;
+            // A version that no live host serves may have been withdrawn.
+            run.version =
+                newest.live.or(newest.ever.filter(|_| !apply.has(format::VERSION_GATE))).unwrap_or(run.version);
         }
     } else {
         run.children.clear();
@@ -359,5 +366,5 @@ fn restart(apply: &mut Apply<'_>, run: &mut Run, end: &RunEnd) -> Result<(), Fau
     for entry in unused {
         append(apply, run, entry)?;
     }
-    host::place(apply, run)
+    dispatch::place(apply, run)
 }

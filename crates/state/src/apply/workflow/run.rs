@@ -79,6 +79,9 @@ fn drop_listing(apply: &mut Apply<'_>, slot: &Slot<RunKey>, key: &RunKey) -> Res
 /// Writes a run that is new, or was [taken](take).
 pub(super) fn put(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     super::space::on_changed(apply, run)?;
+    if run.state() != v1::RunState::Running {
+        run.due_since_ms = 0;
+    }
     apply.head.run_changes += 1;
     run.change = apply.head.run_changes;
     let key = RunKey::of(run);

@@ -10,6 +10,7 @@ use cairn_model::proto::v1::{ConfigureWorkflow, Event, Run, RunState, WorkflowRo
 use cairn_model::rules::workflow::is_ended;
 use cairn_model::table::Table;
 
+use super::dispatch;
 use super::run::{has_large_runs, is_durable, put, take_listed};
 use super::{host, space};
 use crate::apply::{Apply, event};
@@ -86,7 +87,7 @@ pub(super) fn readmit(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault>
         // The same host learns at once that it must drop the handler.
         host::fence(apply, run);
     } else if !run.is_queued {
-        host::place(apply, run)?;
+        dispatch::place(apply, run)?;
     }
     Ok(())
 }
@@ -100,7 +101,7 @@ pub(super) fn admit(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
         write(apply, &row)?;
     }
     run.host = 0;
-    if run.is_queued { Ok(()) } else { host::place(apply, run) }
+    if run.is_queued { Ok(()) } else { dispatch::place(apply, run) }
 }
 
 pub(super) fn on_ended(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
@@ -152,7 +153,7 @@ pub(super) fn admit_queued(apply: &mut Apply<'_>, most: usize) -> Result<usize, 
             {
                 run.version = newest;
             }
-            host::place(apply, &mut run)?;
+            dispatch::place(apply, &mut run)?;
             put(apply, &mut run)?;
             apply.found.subtract(&mut row.queued, 1, &run);
             row.admitted += 1;

@@ -10,10 +10,11 @@ use cairn_model::rules::workflow::growth;
 use cairn_model::rules::workflow::object::OWN_TIMER;
 
 use super::run::{began_ms, clear_timers, set_timer, since};
-use super::{host, quarantine, record};
+use super::{quarantine, record};
 use crate::apply::Apply;
 use crate::apply::namespace::account::add;
 use crate::rows::namespace::account::{self, Delta, Growth};
+use crate::rows::workflow::dispatch;
 use crate::wording::frozen;
 
 /// The pause between two checks is a quarter of the wait so far, within these bounds.
@@ -56,7 +57,7 @@ pub(super) fn on_timer(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault
     let namespace = account::namespace_of(&apply.rows, &run.workflow)?;
     let reserved = account::of_namespace(&apply.rows, &namespace)?.reserved_bytes;
     // A run without a host keeps no reservation.
-    let lacks_host = apply.has(format::RESERVED_SPACE) && !host::could_take(apply, run)?;
+    let lacks_host = apply.has(format::RESERVED_SPACE) && !dispatch::has_hosts(&apply.rows, run)?;
     if run.is_paused || lacks_host || check(apply, run, bytes, reserved)?.is_err() {
         let pause_ms = (since(apply, run.waits_since_ms) / 4).clamp(RECHECK_MIN_MS, RECHECK_MAX_MS);
         return set_timer(apply, run, OWN_TIMER, pause_ms);

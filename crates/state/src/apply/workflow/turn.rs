@@ -7,6 +7,7 @@ use cairn_model::proto::v1::{RunEntry, run_entry};
 use cairn_model::rules::format;
 use cairn_model::time::ClusterTime;
 
+use super::dispatch;
 use super::run::{self, append, is_durable, put, steady, take_listed};
 use super::{cancel, host, object, overflow, retention, settings, space};
 use crate::apply::Apply;
@@ -38,11 +39,12 @@ pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
     for waiting in placeable(&apply.rows)? {
         for row in waiting.take(&apply.rows, left)? {
             let Some(mut run) = take_listed(apply, &row)? else { continue };
-            host::place(apply, &mut run)?;
+            dispatch::place(apply, &mut run)?;
             put(apply, &mut run)?;
             left -= 1;
         }
     }
+    left -= dispatch::place_waiting(apply, left)?;
     left -= cancel::go_on(apply, left)?;
     left -= object::answer_more(apply, left)?;
     left -= object::notify_runs(apply, left)?;

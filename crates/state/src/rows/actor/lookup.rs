@@ -39,8 +39,7 @@ pub fn locate(
     Ok(match (holder, address) {
         (Some(node), _) => LocateActorReply { node, is_active: true, loads: Vec::new() },
         (None, ActorAddress::Virtual { kind, id }) => {
-            let mut serving = nodes(&store)?;
-            serving.retain(|node| node.record.kinds.contains(kind));
+            let mut serving = serving(&store, kind)?;
             // Such a node gets no activations, so it would stay the least loaded.
             let unreachable: BTreeSet<&String> = unreachable.iter().collect();
             if serving.iter().any(|node| !unreachable.contains(&node.name)) {
@@ -56,6 +55,16 @@ pub fn locate(
     })
 }
 
+/// The nodes that activate a kind. Standbys do only if no other node serves it.
+fn serving(store: &Store<'_, View>, kind: &String) -> Result<Vec<NodeEntry>, NoAnswer> {
+    let mut serving = nodes(store)?;
+    serving.retain(|node| node.record.kinds.contains(kind));
+    if !serving.iter().all(|node| node.record.is_standby) {
+        serving.retain(|node| !node.record.is_standby);
+    }
+    Ok(serving)
+}
+
 /// The nodes that serve the kind of a virtual actor, with the loads by which [`locate`] picks one.
 ///
 /// There are none during an alarm, which would refuse the next activation of an actor that was stopped to balance them.
@@ -64,7 +73,7 @@ pub fn loads(head: &Head, rows: &View, address: &ActorAddress) -> Result<Vec<Act
     if head.alarms_no_space + head.alarms_corrupt > 0 {
         return Ok(Vec::new());
     }
-    let serving = nodes(&Store::of(head, rows))?.into_iter().filter(|node| node.record.kinds.contains(kind));
+    let serving = serving(&Store::of(head, rows), kind)?.into_iter();
     let index = rows.index().read().expect("no code panics while it holds the index");
     Ok(serving.map(|node| ActorNodeLoad { load: index.count_leased(node.lease) as u64, node: node.name }).collect())
 }

@@ -54,17 +54,27 @@ pub fn version(rows: &impl Read, name: &str, number: u64) -> Result<Option<JobSp
     Ok(version.and_then(|version| version.spec))
 }
 
+/// How many of the versions that a job keeps for its deployments [`get`] returns.
+const KEPT_VERSIONS_SHOWN: usize = 32;
+
 /// A job with its versions and runs.
 ///
 /// # Errors
 /// The database failed.
 pub fn get(rows: &impl Read, name: &str) -> Result<v1::GetJobReply, Fault> {
     let Some(job) = find(rows, name)? else { return Ok(v1::GetJobReply::default()) };
-    let versions = JOB_VERSIONS.under(name).values(rows)?;
+    let mut versions = JOB_VERSIONS.under(name).values(rows)?;
+    let instances = service::outline(rows, name)?;
+    // A deployment may keep hundreds of versions for its sleeping runs.
+    for old in job.deployments.iter().rev().skip(KEPT_VERSIONS_SHOWN) {
+        let is_running = instances.iter().flat_map(|task| &task.instance).any(|it| it.version == old.version);
+        versions.retain(|it| {
+            it.version != old.version || is_running || [job.good_version, job.version].contains(&it.version)
+        });
+    }
     let in_force = versions.last().and_then(|version| version.spec.as_ref());
     let interface = in_force.map(|spec| allocation::of_job(rows, spec)).transpose()?.flatten();
     let runs = JOB_RUNS.under(name).values(rows)?.into_iter().map(|run| as_now(rows, run));
-    let instances = service::outline(rows, name)?;
     let volume = volume::find(rows, &job.volume)?;
     let hook = service::hook(rows, &job)?;
     let mut preparations = preparation::all(rows, &job)?;
@@ -187,7 +197,7 @@ pub fn check_change(head: &v1::Head, rows: &impl Read, spec: &JobSpec) -> Result
         if head.format >= format::ROLLOUTS {
             verdict = verdict.and(service::check_change(&before, spec, service::is_live(rows, &spec.name)?));
         }
-        verdict = verdict.and(jobs::check_version(rows, job, spec)?);
+        verdict = verdict.and(jobs::check_version(head.format, rows, job, spec)?);
     }
     Ok(verdict.and(template::check_cycles(rows, spec)?))
 }

@@ -9,9 +9,9 @@ use cairn_model::table::Read;
 use crate::schema::{HostProtocol, RUN_HOSTS, SERVED_VERSIONS, SERVING_HOSTS, ServedKey, WorkflowVersion};
 use crate::storage::Range;
 
-/// The versions under which a host is listed.
+/// The versions under which a host is listed. A standby is under none.
 pub(crate) fn versions(host: &RunHost) -> impl Iterator<Item = WorkflowVersion<'_>> {
-    host.serves.iter().flat_map(|Served { workflow, version }| {
+    host.serves.iter().filter(|_| !host.is_standby).flat_map(|Served { workflow, version }| {
         (0..=host.protocol).map(|protocol| WorkflowVersion { workflow, protocol, number: *version })
     })
 }
@@ -29,6 +29,28 @@ pub(crate) fn served_row(rows: &impl Read, version: WorkflowVersion<'_>) -> Resu
 /// Whether a live host of any protocol serves a version.
 pub(crate) fn is_served(rows: &impl Read, workflow: &str, version: u32) -> Result<bool, Fault> {
     Ok(served_row(rows, WorkflowVersion::of_any_host(workflow, version))?.is_some_and(|row| row.hosts > 0))
+}
+
+/// The newest versions of a workflow.
+#[derive(Default)]
+pub(crate) struct Newest {
+    /// Among those that a live host serves.
+    pub(crate) live: Option<u32>,
+    pub(crate) ever: Option<u32>,
+}
+
+pub(crate) fn newest(rows: &impl Read, workflow: &str) -> Result<Newest, Fault> {
+    let mut newest = Newest::default();
+    let mut rest = listed_for(workflow);
+    while let Some(row) = rest.first(rows)? {
+        let version = row.key()?.version;
+        newest.ever = Some(version.number);
+        if is_served(rows, workflow, version.number)? {
+            newest.live = Some(version.number);
+        }
+        rest = listed_for(workflow).after(ServedKey { version, host: u64::MAX });
+    }
+    Ok(newest)
 }
 
 /// Whether a live host serves any version of a workflow.

@@ -4,11 +4,11 @@
 use cairn_model::proto::v1::{Run, RunState};
 use cairn_model::rules::workflow::{is_ended, is_on_trial};
 
-use super::{object, retention, served_by};
+use super::{dispatch, object, retention, served_by};
 use crate::schema::{
-    BLOCKED_RUNS, CHARGED_RUNS, ChargedKey, FAILED_RUNS, HostedKey, OBJECT_QUEUES, Object, PINNED_RUNS, Part, PinKey,
-    QUEUED_RUNS, QueueKey, RETRYING_RUNS, RUN_TIMERS, RUNS_HOSTED, RUNS_WAITING, RunKey, STUCK_RUNS, SUSPECT_RUNS,
-    SuspectKey, TimedRunKey, TimerKey, WaitingKey, WorkflowRunKey,
+    BLOCKED_RUNS, CHARGED_RUNS, ChargedKey, DUE_RUNS, DueKey, FAILED_RUNS, HostedKey, OBJECT_QUEUES, Object,
+    PINNED_RUNS, Part, PinKey, QUEUED_RUNS, QueueKey, RETRYING_RUNS, RUN_TIMERS, RUNS_HOSTED, RUNS_WAITING, RunKey,
+    STUCK_RUNS, SUSPECT_RUNS, SuspectKey, TimedRunKey, TimerKey, WaitingKey, WorkflowRunKey,
 };
 use crate::storage::Slot;
 
@@ -22,6 +22,8 @@ pub(crate) fn of(run: &Run, is_durable: bool) -> Vec<Slot<RunKey>> {
         slots.push(RUNS_HOSTED.at(HostedKey { host: run.host, change: run.change }));
     } else if is_running && run.is_queued {
         slots.push(QUEUED_RUNS.at(by_workflow));
+    } else if is_running && object::is_admitted(run) && run.due_since_ms > 0 {
+        slots.push(DUE_RUNS.at(DueKey { queue: dispatch::queue_of(run), since_ms: run.due_since_ms, run: run.number }));
     } else if is_running && object::is_admitted(run) {
         slots.push(RUNS_WAITING.at(WaitingKey { version: served_by(run), run: run.number }));
     }

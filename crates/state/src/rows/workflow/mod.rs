@@ -1,5 +1,6 @@
 //! Reads the runs of workflows, and finds the work that is due for them.
 
+pub mod dispatch;
 pub(crate) mod host;
 pub(crate) mod index;
 pub mod object;
@@ -38,6 +39,14 @@ pub(crate) fn served_by(run: &Run) -> WorkflowVersion<'_> {
 /// The database failed.
 pub fn find(rows: &impl Read, workflow: &str, id: &str) -> Result<Option<Run>, Fault> {
     RUNS.get(rows, &RunKey::new(workflow, id))
+}
+
+/// The newest version of a workflow that a live host serves.
+///
+/// # Errors
+/// The database failed.
+pub fn newest_served(rows: &impl Read, workflow: &str) -> Result<Option<u32>, Fault> {
+    Ok(host::newest(rows, workflow)?.live)
 }
 
 /// Whether a run has failed, and operators are told. A call's error is an answer to its caller, as "not found" is.

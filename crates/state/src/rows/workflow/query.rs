@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::limits::{RUN_PAGE_BYTES, RUNS_PAGE_MAX};
 use cairn_model::proto::v1::{self, Run, RunEntry, RunName, RunState};
 use cairn_model::rules::workflow::{self, matches, object};
 use cairn_model::table::Read;
+use cairn_model::time::ClusterTime;
 use cairn_model::wire::Wire as _;
 
-use super::{find, host};
+use super::{dispatch, find, host};
 use crate::schema::{
     BLOCKED_RUNS, EntryKey, FAILED_RUNS, HostedKey, RETRYING_RUNS, RUN_ENTRIES, RUN_HOSTS, RUNS, RUNS_HOSTED,
     RUNS_WAITING, RunKey, STUCK_RUNS, TimedRunKey, WORKFLOWS,
@@ -52,7 +54,14 @@ pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::
         None if run.state() != RunState::Running => String::new(),
         None if !super::object::is_admitted(&run) => String::new(),
         None if run.is_queued => format!("none yet: {} is at its limit of concurrent runs", run.workflow),
+        None if object::is_deployed(&run) && run.due_since_ms > 0 && dispatch::has_hosts(rows, &run)? => {
+            format!("none yet: deployment {} has no room for more calls of {}", run.version, run.workflow)
+        }
         None if object::is_deployed(&run) => "none yet: no member has taken it".into(),
+        None if run.due_since_ms > 0 && dispatch::has_hosts(rows, &run)? => "none yet: no host has room".into(),
+        None if let Some(job) = standby_job(rows, &run)? => {
+            format!("none yet: its hosts belong to a version of job {job} that is not proven")
+        }
         None if run.protocol > 0 && host::is_served(rows, &run.workflow, run.version)? => {
             format!("the hosts of version {} of {} are built with a library older than 0.3", run.version, run.workflow)
         }
@@ -74,6 +83,14 @@ pub fn get(head: &v1::Head, rows: &impl Read, asked: &v1::GetRun) -> Result<v1::
         entry.name = format!("the same as entry {}", entry.same_as);
     }
     Ok(v1::GetRunReply { entries, host, run: Some(as_shown(head, run)), may_change: false })
+}
+
+/// The job of a standby that could take a run.
+fn standby_job(rows: &impl Read, run: &Run) -> Result<Option<String>, Fault> {
+    let fits =
+        |it: &v1::Served| it.workflow == run.workflow && (it.version == run.version || dispatch::is_unversioned(run));
+    let hosts = RUN_HOSTS.all().values(rows)?;
+    Ok(hosts.into_iter().find(|host| host.is_standby && host.serves.iter().any(fits)).map(|host| host.job))
 }
 
 /// A workflow's runs, or for an empty name all runs.
@@ -152,6 +169,10 @@ pub struct Counts {
     pub stuck: u64,
     /// Runs that wait for a host.
     pub hostless: u64,
+    /// Runs that wait until a host has room.
+    pub waiting: u64,
+    /// How long the oldest of these two kinds has waited.
+    pub queue_age: Duration,
     /// Running runs whose last requested effect has to wait.
     pub blocked: u64,
     /// Runs that wait for admission under the workflow's limit of concurrent runs.
@@ -161,7 +182,7 @@ pub struct Counts {
 }
 
 /// Counts the runs of each workflow. It scans index keys, and no runs.
-pub fn counts(rows: &impl Read) -> Result<BTreeMap<String, Counts>, Fault> {
+pub fn counts(head: &v1::Head, rows: &impl Read, now: ClusterTime) -> Result<BTreeMap<String, Counts>, Fault> {
     let mut all = BTreeMap::new();
     WORKFLOWS.all().each(rows, |row| {
         all.insert(row.name, Counts { queued: row.queued, failed: row.failed, ..Counts::default() });
@@ -174,6 +195,11 @@ pub fn counts(rows: &impl Read) -> Result<BTreeMap<String, Counts>, Fault> {
     RUNS_WAITING.all().for_each(rows, |row| count(row.key()?.version.workflow, |counts| &mut counts.hostless))?;
     STUCK_RUNS.all().for_each(rows, |row| count(row.key()?.workflow, |counts| &mut counts.stuck))?;
     BLOCKED_RUNS.all().for_each(rows, |row| count(row.key()?.workflow, |counts| &mut counts.blocked))?;
+    for backlog in dispatch::backlogs(head, rows, now)? {
+        let counts = all.entry(backlog.first.workflow).or_default();
+        *(if backlog.has_hosts { &mut counts.waiting } else { &mut counts.hostless }) += backlog.count;
+        counts.queue_age = counts.queue_age.max(backlog.age);
+    }
     Ok(all)
 }
 
@@ -182,7 +208,7 @@ pub fn counts(rows: &impl Read) -> Result<BTreeMap<String, Counts>, Fault> {
 pub enum Indexed {
     /// Runs whose code cannot continue until they are retried.
     Stuck,
-    /// Runs that wait for a host.
+    /// Runs that have waited for a host since an earlier format than 10. [`dispatch::backlogs`] has the others.
     Hostless,
     /// Running runs whose last requested effect has to wait.
     Blocked,

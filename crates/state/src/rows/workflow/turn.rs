@@ -6,7 +6,7 @@ use cairn_model::proto::v1::{Head, RunHost};
 use cairn_model::table::Read;
 use cairn_model::time::{ClusterTime, WallTime};
 
-use super::{host, object, retention, settings};
+use super::{dispatch, host, object, retention, settings};
 use crate::rows::calendar;
 use crate::schema::{CANCELLING_RUNS, RUN_HOSTS, RUN_TIMERS, RUNS_WAITING, RunKey, UNANSWERED, WaitingKey};
 use crate::storage::Range;
@@ -27,6 +27,7 @@ pub fn is_due(head: &Head, rows: &impl Read, now: ClusterTime) -> Result<bool, F
         || UNANSWERED.all().has_rows(rows)?
         || hosts(rows)?.iter().any(|host| host.gone || is_lost(head, host, now))
         || !placeable(rows)?.is_empty()
+        || dispatch::is_due(head, rows)?
         || !settings::admissible(rows)?.is_empty()
         || CANCELLING_RUNS.all().has_rows(rows)?)
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use cairn_model::backoff::Backoff;
 use cairn_model::error::{Fault, KvReject, Reject};
 use cairn_model::limits::{RUN_CHILDREN_MAX, RUN_TIMERS_MAX, STACK_TRACE_BYTES_MAX};
-use cairn_model::proto::v1::attempt_progress::End;
+use cairn_model::proto::v1::attempt_progress::{Crash, End};
 use cairn_model::proto::v1::operation::Kind;
 use cairn_model::proto::v1::{AttemptProgress, Operation, Run, RunEntry, RunRecord, RunState, run_entry};
 use cairn_model::rules::auth::Principal;
@@ -28,10 +28,11 @@ use cairn_model::wire::Wire as _;
 use super::operate::{self, Actor, Done};
 use super::{directory, entry_of, invocation, share, value};
 use crate::apply::Apply;
+use crate::apply::workflow::dispatch::{self, Preference};
 use crate::apply::workflow::end::end;
 use crate::apply::workflow::record::{be_stuck, fullness};
 use crate::apply::workflow::run::{self, append, derived_key, has_large_runs, put, set_timer, short, take, value_max};
-use crate::apply::workflow::{effect, host, overflow, pause, space};
+use crate::apply::workflow::{effect, host, overflow, pause, quarantine, space};
 use crate::rows::workflow::has_entry;
 use crate::rows::workflow::object::{CANCELLED, OVER_LIMIT, permission_to_call};
 use crate::rows::{self, calendar, task};
@@ -52,6 +53,7 @@ pub(crate) fn on_progress(
     let key = RunKey::of(run);
     let Some(mut run) = take(apply, &key)? else { return Ok(None) };
     run.recorded = record.number;
+    run.due_since_ms = 0;
     space::on_record(apply, &mut run, record)?;
     let deployment = rows::workflow::object::directory::deployment(&apply.rows, run.version)?.unwrap_or_default();
     let principal = Principal::Deployment { id: deployment.id.into(), role: &deployment.role };
@@ -130,6 +132,9 @@ fn note(apply: &mut Apply<'_>, run: &mut Run, operation: &Operation, done: Done)
     (it.is_pinned, it.failures, it.progress_ms) = (true, 0, now);
     (it.is_wait_cancelled, it.stack_trace, it.needed) = Default::default();
     (run.trouble, run.blocked, run.deferrals) = Default::default();
+    if attempts > 0 {
+        clear_crashes(run);
+    }
     let mut stored = operation.clone();
     let mut id_answer = 0;
     let mut answer = done.answer;
@@ -226,7 +231,14 @@ fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End)
             run.trouble = short(&failure.why);
             if failure.is_undelivered && apply.has(cairn_model::rules::format::SUSPICION) {
                 sometimes!("a call left a member that could not deliver it");
-                host::place_avoiding(apply, run, run.host)?;
+                dispatch::place_with(apply, run, Preference::Avoiding(run.host))?;
+            }
+            if failure.crash() != Crash::None {
+                quarantine::count_crash(run, failure.crash());
+                if workflow::is_on_trial(run) {
+                    // One invoker orders all trials.
+                    dispatch::place_with(apply, run, Preference::First)?;
+                }
             }
             rest(apply, run, Some(failure.pause_ms))?;
             note_wait(apply, run, frozen::noun::NEXT_ATTEMPT);
@@ -238,6 +250,7 @@ fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End)
         }
         End::Suspended(what) => {
             rest(apply, run, None)?;
+            clear_crashes(run);
             run.trouble.clear();
             let is_news = |entry: &RunEntry| entry.kind() != run_entry::Kind::Command;
             run.idle = record.seen >= run.entries || !has_entry(&apply.rows, run, record.seen, is_news)?;
@@ -246,6 +259,13 @@ fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End)
         }
     }
     Ok(())
+}
+
+/// The process has survived a step of the call, or the whole attempt.
+fn clear_crashes(run: &mut Run) {
+    if invocation(run).crashes > 0 {
+        quarantine::clear(run);
+    }
 }
 
 fn note_wait(apply: &Apply<'_>, run: &mut Run, what: &str) {

@@ -235,7 +235,9 @@ pub(crate) fn check_hosted(rows: &impl Read, keep: &KeepHost) -> Refusable<()> {
 /// Stores the handlers of a Rust host's objects, unless live hosts serve a newer version.
 pub(crate) fn put_hosted(apply: &mut Apply<'_>, objects: &[DurableService]) -> Result<(), Fault> {
     for object in objects {
-        if host::newest(apply, &object.name)? == Some(object.version) {
+        // A deployment may have taken the name while the host was a standby.
+        let is_taken = service(&apply.rows, &object.name)?.is_some_and(|it| it.is_deployed);
+        if !is_taken && host::newest(apply, &object.name)? == Some(object.version) {
             let row = DurableService { is_deployed: false, namespace: namespace::DEFAULT.into(), ..object.clone() };
             DURABLE_SERVICES.put(&mut apply.rows, ServiceKey { name: &object.name, deployment: 0 }, &row)?;
         }

@@ -3,6 +3,7 @@
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::JOB_DEPLOYMENTS_MAX;
 use cairn_model::proto::v1::{Deployment, Job, JobDeployment, JobSpec, Task, TaskPhase};
+use cairn_model::rules::format::DORMANT_DEPLOYMENTS;
 use cairn_model::rules::service::program_of;
 use cairn_model::rules::task;
 use cairn_model::table::Read;
@@ -69,8 +70,8 @@ fn urls_of(rows: &impl Read, of: &Deployment, is_wanted: fn(&Task) -> bool) -> R
     instances.iter().filter_map(|task| publish::url(rows, task, &of.port).transpose()).collect()
 }
 
-/// Refuses a version that would end a job's deployments, or keep too many.
-pub(crate) fn check_version(rows: &impl Read, job: &Job, spec: &JobSpec) -> Refusable<()> {
+/// Refuses a version that would end a job's deployments, or in earlier formats keep too many.
+pub(crate) fn check_version(format: u32, rows: &impl Read, job: &Job, spec: &JobSpec) -> Refusable<()> {
     let name = &job.name;
     let program = program_of(spec);
     let why = match job.deployments.first() {
@@ -78,7 +79,8 @@ pub(crate) fn check_version(rows: &impl Read, job: &Job, spec: &JobSpec) -> Refu
             frozen::job::must_stay_deployment(name)
         }
         Some(oldest)
-            if job.deployments.len() >= JOB_DEPLOYMENTS_MAX
+            if format < DORMANT_DEPLOYMENTS
+                && job.deployments.len() >= JOB_DEPLOYMENTS_MAX
                 && job.deployments.iter().all(|it| it.program != program) =>
         {
             frozen::job::too_many_deployments(name, JOB_DEPLOYMENTS_MAX, oldest.id)
