@@ -6,6 +6,7 @@
 pub mod actors;
 mod applies;
 pub mod backup;
+mod capacity;
 pub mod compaction;
 mod containers;
 pub mod deploys;
@@ -121,6 +122,7 @@ impl Loads {
             Arc::<user_leases::UserLeases>::default(),
             Arc::new(operator::Operator),
             Arc::new(peers::Peers),
+            Arc::new(capacity::Capacity),
             Arc::new(restores::Restores),
             Arc::new(sites::Sites),
             // The hosts that are created after this one has begun have blobs and networks.

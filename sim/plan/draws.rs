@@ -63,10 +63,12 @@ pub enum Extra {
     Projects,
     /// Servers with one list of peers, which are started, wiped and cut off in any order.
     Peers,
+    /// Deploys that fail, hosts that join a backlog, and loads above capacity, on a small cluster of their own.
+    Capacity,
 }
 
 /// Each load with the label of its draw, its share of the seeds in thousandths, and the stored plan that always has it.
-const EXTRAS: [(Extra, &str, u64, &str); 15] = [
+const EXTRAS: [(Extra, &str, u64, &str); 16] = [
     (Extra::Services, "services", 200, BACKUPS),
     (Extra::VolumeBackups, "has backups of volumes", 400, BACKUPS),
     (Extra::Vm, "vms", 300, ""),
@@ -82,6 +84,7 @@ const EXTRAS: [(Extra, &str, u64, &str); 15] = [
     (Extra::SyncedClocks, "has synced clocks", 150, "timers-through-outages-and-a-wrong-clock"),
     (Extra::Projects, "has a project", 60, ""),
     (Extra::Peers, "has peers", 60, ""),
+    (Extra::Capacity, "has loads above capacity", 120, ""),
 ];
 const NEED_SUBMITTERS: [Extra; 5] = [Extra::Services, Extra::Vm, Extra::Jobs, Extra::Workflows, Extra::Output];
 const BACKUPS: &str = "backups-and-restores";

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_model::io::{Io, RngStream};
+use cairn_model::io::{Clock, Handler, Io, RngStream};
 use cairn_model::proto::v1::{Run, RunState};
 use cairn_sdk::client::Client;
 use serde_json::{Value, json};
@@ -49,6 +49,11 @@ pub(crate) fn start_program(world: &Arc<World>, ledger: &Arc<Ledger>, health: He
 pub(crate) fn start_streaming(host: &Arc<Host>, world: &World) -> String {
     let drawn = program(&world.rng, SERVICE, &Arc::default());
     serve_on(host, Program { drill: Some(Health::Good), is_streaming: true, ..drawn })
+}
+
+/// The handler of a healthy program on a host with this clock.
+pub(in crate::load) fn handler(world: &World, clock: Arc<dyn Clock>) -> Handler {
+    Program { drill: Some(Health::Good), ..program(&world.rng, SERVICE, &Arc::default()) }.handler(clock)
 }
 
 fn serve_on(host: &Arc<Host>, program: Program) -> String {

@@ -1,0 +1,99 @@
+//! An actor gets twice or four times the asks that it can handle, from its own node or from another.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use cairn_model::io::{BoxError, RngStream};
+use cairn_sdk::actor::{Actor, ActorError, Context, ErrorKind, Options, System};
+use tokio::sync::oneshot;
+
+use super::Stage;
+use crate::host::timer::sleep;
+
+const MEAN_MS: u64 = 100;
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the load lasts before it is measured, and how long it is measured.
+const PHASE: Duration = Duration::from_secs(15);
+
+#[derive(Default)]
+struct Counts {
+    handled: AtomicU64,
+    answered: AtomicU64,
+    /// The asks that were refused within a third of their time, and later.
+    refused_early: AtomicU64,
+    refused_late: AtomicU64,
+}
+
+struct Slow(Arc<Counts>);
+
+impl Actor for Slow {
+    type Message = u64;
+    type Reply = ();
+
+    async fn handle(&mut self, takes_ms: u64, context: &mut Context<Self>) -> Result<(), ActorError> {
+        context.sleep(Duration::from_millis(takes_ms)).await;
+        self.0.handled.fetch_add(1, Relaxed);
+        Ok(())
+    }
+}
+
+async fn ask_forever(system: System, counts: Arc<Counts>, mut rng: RngStream) {
+    let (pause, spread) = (Duration::from_millis(MEAN_MS / *rng.pick(&[2, 4])), *rng.pick(&[0, MEAN_MS]));
+    let actor = system.actor::<Slow>("slow@hot").expect("it is an address");
+    loop {
+        let (actor, counts) = (actor.clone(), counts.clone());
+        let takes_ms = rng.range(MEAN_MS - spread, MEAN_MS + spread + 1);
+        madsim::task::spawn(async move {
+            let began = super::now();
+            let counter = match actor.ask_within(takes_ms, TIMEOUT).await {
+                Ok(()) => &counts.answered,
+                Err(error) if error.kind() == ErrorKind::Full && super::now() < began + TIMEOUT / 3 => {
+                    &counts.refused_early
+                }
+                Err(_) => &counts.refused_late,
+            };
+            counter.fetch_add(1, Relaxed);
+        });
+        sleep(pause).await;
+    }
+}
+
+pub(super) async fn run(stage: &Stage, rng: &mut RngStream) -> Result<(), BoxError> {
+    let (counts, (started, is_started)) = (Arc::<Counts>::default(), oneshot::channel());
+    let (own, asks) = (counts.clone(), stage.world.rng.stream(&format!("asks {}", rng.bits())));
+    let (mut local, mut remote) = (Some(asks), None);
+    if rng.chance(700) {
+        std::mem::swap(&mut local, &mut remote);
+    }
+    let _hot = stage.start(|io, client, address| async move {
+        let system = System::builder("hot").listen(address).start(io, client).await.expect("the cluster answers");
+        system.spawn_with("slow", Slow(own.clone()), Options::new()).expect("the name is free");
+        let _ = started.send(());
+        match local {
+            Some(rng) => ask_forever(system, own, rng).await,
+            None => std::future::pending().await,
+        }
+    });
+    is_started.await?;
+    let own = counts.clone();
+    let _caller = remote.map(|rng| {
+        stage.start(|io, client, address| async move {
+            let system = System::builder("caller").listen(address).start(io, client).await;
+            ask_forever(system.expect("the cluster answers"), own, rng).await;
+        })
+    });
+    let take = || {
+        [&counts.handled, &counts.answered, &counts.refused_early, &counts.refused_late].map(|it| it.swap(0, Relaxed))
+    };
+    sleep(PHASE).await;
+    take();
+    sleep(PHASE).await;
+    let [handled, answered, early, late] = take();
+    let capacity = PHASE.as_millis() as u64 / MEAN_MS;
+    if answered * 5 < handled * 4 || handled * 5 < capacity * 4 || early < late {
+        let what = format!("handled {handled} asks of {capacity} that it could, and answered {answered} in time");
+        return Err(format!("an overloaded actor has {what}; {early} failed at once, and {late} late").into());
+    }
+    Ok(())
+}
