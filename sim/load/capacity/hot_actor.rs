@@ -12,7 +12,6 @@ use super::Stage;
 use crate::host::timer::sleep;
 
 const MEAN_MS: u64 = 100;
-const TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the load lasts before it is measured, and how long it is measured.
 const PHASE: Duration = Duration::from_secs(15);
 
@@ -39,16 +38,19 @@ impl Actor for Slow {
 }
 
 async fn ask_forever(system: System, counts: Arc<Counts>, mut rng: RngStream) {
-    let (pause, spread) = (Duration::from_millis(MEAN_MS / *rng.pick(&[2, 4])), *rng.pick(&[0, MEAN_MS]));
+    let pause = Duration::from_millis(MEAN_MS / *rng.pick(&[2, 4]));
+    // A handler's time varies only if even the longest fits well into the timeout.
+    let (timeout_ms, spread) = *rng.pick(&[(200, 0), (500, 0), (1_000, MEAN_MS), (3_000, 0), (3_000, MEAN_MS)]);
+    let timeout = Duration::from_millis(timeout_ms);
     let actor = system.actor::<Slow>("slow@hot").expect("it is an address");
     loop {
         let (actor, counts) = (actor.clone(), counts.clone());
         let takes_ms = rng.range(MEAN_MS - spread, MEAN_MS + spread + 1);
         madsim::task::spawn(async move {
             let began = super::now();
-            let counter = match actor.ask_within(takes_ms, TIMEOUT).await {
+            let counter = match actor.ask_within(takes_ms, timeout).await {
                 Ok(()) => &counts.answered,
-                Err(error) if error.kind() == ErrorKind::Full && super::now() < began + TIMEOUT / 3 => {
+                Err(error) if error.kind() == ErrorKind::Full && super::now() < began + timeout / 3 => {
                     &counts.refused_early
                 }
                 Err(_) => &counts.refused_late,

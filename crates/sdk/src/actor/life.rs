@@ -241,7 +241,7 @@ async fn burst<A: Actor>(actor: &mut A, context: &mut Context<A>) -> Turn {
         let (envelope, attachments) = match context.cell.mailbox.pop(&*context.cell.control.core.io.clock) {
             Popped::Envelope(envelope, attachments) => (envelope, attachments),
             Popped::Late(_message, origin) => {
-                context.cell.mailbox.note_skipped();
+                context.cell.mailbox.note_skipped(&*context.cell.control.core.io.clock);
                 context.cell.refuse_late(origin);
                 continue;
             }
@@ -257,7 +257,7 @@ async fn burst<A: Actor>(actor: &mut A, context: &mut Context<A>) -> Turn {
         };
         let message = match envelope {
             Envelope::Message(_, Origin::Ask(responder)) if !responder.start() => {
-                context.cell.mailbox.note_skipped();
+                context.cell.mailbox.note_skipped(&*context.cell.control.core.io.clock);
                 continue;
             }
             Envelope::Message(_, Origin::Remote(delivery)) if !delivery.consume() => continue,

@@ -21,6 +21,8 @@ use super::{Actor, Down, Exit, lock};
 
 /// An idle actor gives back a larger buffer.
 const SLOTS_KEPT: usize = 64;
+/// The queue from which an actor's pace is measured.
+const BACKLOG_MIN: usize = 2;
 /// The values of `busy_since` that are no times. The clock is read only for a handler that waits.
 const IDLE: u64 = u64::MAX;
 const HAS_NOT_WAITED: u64 = u64::MAX - 1;
@@ -58,7 +60,7 @@ impl<R> Origin<R> {
             Self::Remote(delivery) => delivery.deadline,
             Self::Ask(_) | Self::Tell | Self::Overflow => None,
         };
-        deadline.is_some_and(|deadline| clock.now() + needed * 2 > deadline)
+        deadline.is_some_and(|deadline| clock.now() + needed + needed / 2 > deadline)
     }
 }
 
@@ -187,10 +189,18 @@ impl<A: Actor> Mailbox<A> {
 
     /// After `Empty`, the next push wakes the actor.
     pub(super) fn pop(&self, clock: &dyn Clock) -> Popped<A> {
+        let has_waited = self.busy_since().is_some();
         self.busy_since.store(HAS_NOT_WAITED, Ordering::Relaxed);
         let mut guard = lock(&self.queue);
         let queue = &mut *guard;
         queue.turns += 1;
+        // A handler that has waited is slow beside a reading of the clock.
+        if has_waited && queue.envelopes.len() >= BACKLOG_MIN {
+            queue.pace.get_or_insert_default().start_timing();
+        }
+        if let Some(pace) = queue.pace.as_mut().filter(|pace| pace.is_timing()) {
+            pace.on_turn(clock.now(), !queue.envelopes.is_empty());
+        }
         if let Some(lease) = queue.attachments.as_ref().and_then(|it| it.lease.as_ref())
             && !queue.envelopes.is_empty()
             && !lease.holds(clock)
@@ -205,7 +215,7 @@ impl<A: Actor> Mailbox<A> {
         }
         let Some(envelope) = queue.envelopes.pop_front() else {
             queue.is_idle = true;
-            queue.pace.iter_mut().for_each(|pace| **pace = Pace::default());
+            queue.pace.iter_mut().for_each(|pace| pace.on_idle());
             self.busy_since.store(IDLE, Ordering::Relaxed);
             if queue.envelopes.capacity() > SLOTS_KEPT {
                 queue.envelopes = VecDeque::new();
@@ -215,8 +225,10 @@ impl<A: Actor> Mailbox<A> {
         queue.popped += u64::from(matches!(envelope, Envelope::Message(..)));
         let attachments = queue.attachments.clone();
         // If no other message waits, an attempt costs no other caller anything.
-        let needed =
-            queue.pace.as_ref().filter(|_| !queue.envelopes.is_empty()).map_or(Duration::ZERO, |it| it.per_message());
+        let needed = match &queue.pace {
+            Some(pace) if !queue.envelopes.is_empty() => pace.per_message(),
+            _ => Duration::ZERO,
+        };
         drop(guard);
         if matches!(envelope, Envelope::Message(_, Origin::Tell | Origin::Ask(_))) {
             self.freed.fetch_add(1, Ordering::Relaxed);
@@ -231,20 +243,28 @@ impl<A: Actor> Mailbox<A> {
         }
     }
 
-    /// Notes that no handler has got the last message.
-    pub(super) fn note_skipped(&self) {
-        lock(&self.queue).pace.iter_mut().for_each(|pace| pace.note_skipped());
+    /// Notes that no handler gets the last ask, because its time has run out.
+    pub(super) fn note_skipped(&self, clock: &dyn Clock) {
+        lock(&self.queue).pace.get_or_insert_default().on_skipped(clock.now());
     }
 
-    /// How long an ask that arrives now will probably take; zero if that is not known.
-    pub(super) fn expected_time(&self, now: Monotonic) -> Duration {
+    /// Checks that an ask will probably be answered in the time that is `left`, or says how long it would take.
+    pub(super) fn admit(&self, now: Monotonic, left: Duration) -> Result<(), Duration> {
         if self.busy_since.load(Ordering::Relaxed) == IDLE {
-            return Duration::ZERO;
+            return Ok(());
         }
-        let Queue { pace, envelopes, popped, .. } = &mut *lock(&self.queue);
+        let Queue { pace, envelopes, .. } = &mut *lock(&self.queue);
+        if pace.is_none() && envelopes.len() < BACKLOG_MIN {
+            return Ok(());
+        }
         let pace = pace.get_or_insert_default();
-        pace.observe(now, *popped);
-        pace.per_message().saturating_mul(u32::try_from(envelopes.len() + 1).unwrap_or(u32::MAX))
+        let expected = pace.expected_time(now, envelopes.len());
+        // A fifth of the time is a margin for the estimate.
+        if expected <= left - left / 5 {
+            return Ok(());
+        }
+        pace.on_refused(now);
+        Err(expected)
     }
 
     /// Gives the room of popped messages to senders.

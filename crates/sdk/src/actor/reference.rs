@@ -120,7 +120,7 @@ impl<A: Actor> ActorRef<A> {
         let core = &cell.control.core;
         let now = core.io.clock.now();
         let deadline = now + timeout;
-        cell.admit(now, deadline)?;
+        cell.admit(now, deadline).map_err(Error::undelivered)?;
         let permit = match cell.mailbox.try_room() {
             Err(TryAcquireError::NoPermits) => Box::pin(acquire_room(&cell, Some(deadline))).await,
             permit => permit,

@@ -134,16 +134,14 @@ impl<A: Actor> Cell<A> {
         }
     }
 
-    /// Refuses an ask that would be answered after its caller's deadline. A fifth of the time is a margin for the estimate.
+    /// Refuses an ask that would be answered after its caller's deadline.
     pub(super) fn admit(&self, now: Monotonic, deadline: Monotonic) -> Result<(), Error> {
-        let (expected, left) = (self.mailbox.expected_time(now), deadline.since(now));
-        if expected <= left - left / 5 {
-            return Ok(());
-        }
+        let left = deadline.since(now);
+        let Err(expected) = self.mailbox.admit(now, left) else { return Ok(()) };
         sometimes!("an overloaded actor refused an ask");
         let address = self.control.address();
         let why = format!("{address} is overloaded: an ask would take about {expected:.1?}, and has {left:.1?} left");
-        Err(Error::new(ErrorKind::Full, why).undelivered())
+        Err(Error::new(ErrorKind::Full, why))
     }
 
     /// Answers an ask that has waited for too long, without handling it.
