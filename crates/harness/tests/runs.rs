@@ -605,9 +605,14 @@ fn runs_that_a_full_host_gives_back_wait_in_order_for_any_host_with_room() {
     it.record(names[1], json!({"release": {"lacks_room": true}}));
     it.send(json!({"record_runs": {"host": 1, "rooms": [{"workflow": "w", "runs": 1}]}}));
     assert_eq!(names.map(|name| it.run(name).host), [1, 1, 0, 0], "a run keeps its place");
+    it.record(names[1], json!({"release": {"lacks_room": true}}));
+    it.change(names[1], "signal", json!({"name": "stop", "value": ONE}));
+    it.change(names[3], "cancel", json!({}));
+    it.wait(1);
+    assert_eq!(names.map(|name| it.run(name).host), [1, 1, 0, 1], "a handler hears of news without room");
     it.host(2, true);
     it.wait(1);
-    assert_eq!(names.map(|name| it.run(name).host), [1, 1, 2, 2]);
+    assert_eq!(it.run(names[2]).host, 2);
 }
 
 #[test]

@@ -14,6 +14,9 @@ use crate::host::world::{Down, Host, World};
 use crate::load::objects::drill::{self, SERVICE};
 use crate::oracle::jobs::Patience;
 
+/// Two put a call on trial, one or two single it out, and two are strikes. Brief faults may cost a few more.
+const CRASHES_MAX: usize = 10;
+
 /// What the deployment's processes share.
 struct Program {
     /// The id of the call that kills a process.
@@ -48,7 +51,7 @@ fn boot(world: &World, host: &Arc<Host>, program: &Arc<Program>) {
 }
 
 pub(super) async fn run(stage: &Stage, rng: &mut RngStream) -> Result<(), BoxError> {
-    let [kills_after, takes] = [[0, 300], [100, 2_000]].map(|all| Duration::from_millis(*rng.pick(&all)));
+    let [kills_after, takes] = [[0, 300], [100, 2_500]].map(|all| Duration::from_millis(*rng.pick(&all)));
     let program = Arc::new(Program { poison: OnceLock::new(), kills_after, takes, killed: Notify::new() });
     let host = stage.world.host();
     boot(&stage.world, &host, &program);
@@ -67,12 +70,13 @@ pub(super) async fn run(stage: &Stage, rng: &mut RngStream) -> Result<(), BoxErr
     }
     let poison = program.poison.get_or_init(|| rng.pick(&calls).clone());
     let supervise = async {
-        loop {
+        for _ in 0..CRASHES_MAX {
             sleep(Duration::from_secs(1)).await;
             boot(&stage.world, &host, &program);
             program.killed.notified().await;
             host.down(Down::Kill);
         }
+        Err(format!("a call has killed its process {CRASHES_MAX} times").into())
     };
     let check = async {
         for id in &calls {
@@ -92,7 +96,7 @@ pub(super) async fn run(stage: &Stage, rng: &mut RngStream) -> Result<(), BoxErr
     };
     let result = tokio::select! {
         biased;
-        never = supervise => never,
+        result = supervise => result,
         result = check => result,
     };
     host.down(Down::Kill);

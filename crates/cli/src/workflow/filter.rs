@@ -157,6 +157,9 @@ impl Target {
             }
         }
         let count = changed.len();
+        if count == 0 && !runs.is_empty() && matches!(&change, Change::Resume(it) if it.version.is_some()) {
+            return Err(Failure::Refused(format!("none of the {} runs could move", runs.len())));
+        }
         let document = ChangedRuns { workflow: self.all.as_deref(), ids: changed };
         let runs = if count == 1 { "run is" } else { "runs are" };
         output::told(output, &document, &[count.to_string()], format_args!("{count} {runs} {done}"));

@@ -43,6 +43,8 @@ struct Request {
     unfilled: u32,
     /// [`Room::started`] at that time.
     started: Option<u64>,
+    /// The host had no room, because its own runs followed each other without a gap.
+    is_for_fairness: bool,
 }
 
 impl Demand {
@@ -54,13 +56,17 @@ impl Demand {
     pub(super) fn on_given_back(&mut self, workflow: &str, now: Monotonic) {
         self.unsent.remove(workflow);
         let (at, started) = self.limited.get(workflow).map_or((now, None), |last| (last.at, last.started));
-        self.limited.insert(workflow.into(), Request { at, asked: 0, arrived: 0, unfilled: 0, started });
+        self.limited.insert(
+            workflow.into(),
+            Request { at, asked: 0, arrived: 0, unfilled: 0, started, is_for_fairness: false },
+        );
     }
 
-    pub(super) fn on_arrived(&mut self, workflow: &str) {
-        if let Some(last) = self.limited.get_mut(workflow) {
-            last.arrived += 1;
-        }
+    /// Returns whether the run is to wait on this host for its turn, however long that takes.
+    pub(super) fn on_arrived(&mut self, workflow: &str) -> bool {
+        let Some(last) = self.limited.get_mut(workflow) else { return false };
+        last.arrived += 1;
+        last.is_for_fairness && last.arrived == 1
     }
 
     /// Makes the requests that are due. Returns whether there is any to send.
@@ -69,8 +75,8 @@ impl Demand {
             let Room { free, started } = room_for(workflow);
             let (waited, is_filled) = (now.since(last.at), last.arrived >= last.asked);
             // The host's own runs may follow each other without a gap. The queue must move all the same.
-            let moves = free > 0 || *last.started.get_or_insert(started) != started;
-            if !(is_filled && free > 0 || waited >= REPEAT && moves) {
+            let is_passed_over = started - *last.started.get_or_insert(started) > last.arrived as u64;
+            if !(is_filled && free > 0 || waited >= REPEAT && (free > 0 || is_passed_over)) {
                 return true;
             }
             let unfilled = if is_filled { 0 } else { last.unfilled + 1 };
@@ -80,7 +86,8 @@ impl Demand {
             }
             let batch = if is_filled && waited < QUICK { 2 * last.asked } else { last.asked / 2 };
             let asked = batch.max(free).clamp(1, TURN_RUNS_MAX);
-            *last = Request { at: now, asked, arrived: 0, unfilled, started: Some(started) };
+            *last =
+                Request { at: now, asked, arrived: 0, unfilled, started: Some(started), is_for_fairness: free == 0 };
             self.unsent.insert(workflow.clone(), Some(asked as u32));
             true
         });

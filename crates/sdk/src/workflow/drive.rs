@@ -69,12 +69,12 @@ impl Inbox {
     }
 }
 
-/// Drives a run until it ends, leaves this host, or is evicted.
-pub(super) async fn drive(session: &Session, run: Run, handler: Handler, inbox: &Inbox) {
+/// Drives a run until it ends, leaves this host, or is evicted. If `is_kept`, it is not given back before its next step.
+pub(super) async fn drive(session: &Session, run: Run, handler: Handler, inbox: &Inbox, is_kept: bool) {
     let shared = Shared::new(&run, session.io.clock.clone(), Place::Host(session.gate.clone(), Arc::default()));
     let execution = Execution::new(run, handler, shared);
     let report_at = session.io.clock.now() + REPORT_AFTER;
-    let mut driver = Driver { session, inbox, execution, reported: None, report_at, turn: None };
+    let mut driver = Driver { session, inbox, execution, reported: None, report_at, turn: None, is_kept };
     if driver.execution.run().losses == 0 || driver.await_turn().await.is_ok() {
         let _ = driver.execute().await;
     }
@@ -92,6 +92,7 @@ struct Driver<'a> {
     report_at: Monotonic,
     /// Held by a suspect until it is cleared.
     turn: Option<Turn>,
+    is_kept: bool,
 }
 
 enum Next {
@@ -177,6 +178,7 @@ impl Driver<'_> {
     fn lacks_room(&self) -> bool {
         let run = self.execution.run();
         self.session.has_queue()
+            && !self.is_kept
             && run.losses == 0
             && self.execution.shared().calls().is_queued()
             && self.session.gate.room(&run.workflow).free == 0
@@ -185,7 +187,6 @@ impl Driver<'_> {
     /// Lets the run wait in the cluster, from where any host with room takes it.
     fn give_back(&mut self) -> Result<(), Gone> {
         self.say(Said::Release(Release { lacks_room: true }));
-        self.session.on_given_back(&self.execution.run().workflow);
         Err(Gone)
     }
 
@@ -222,6 +223,7 @@ impl Driver<'_> {
         if records.iter().any(|record| !matches!(record.kind, Some(Said::Waits(_) | Said::StepFailed(_)))) {
             self.forget_status();
         }
+        self.is_kept &= !records.iter().any(|record| matches!(record.kind, Some(Said::Step(_) | Said::StepFailed(_))));
         records.iter().for_each(|record| self.log(record));
         self.session.send(self.execution.run().number, records);
         // The next suspect's record follows this one's in the same queue.

@@ -22,7 +22,9 @@ use cairn_model::limits::{
 };
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::run_record::Kind as Said;
-use cairn_model::proto::v1::{DurableService, FollowReply, KeepHost, RecordRuns, RunRecord, RunState, Served, reply};
+use cairn_model::proto::v1::{
+    DurableService, FollowReply, KeepHost, RecordRuns, Release, RunRecord, RunState, Served, reply,
+};
 use cairn_model::rules::workflow::PROTOCOL;
 use cairn_model::rules::{command, format};
 use cairn_model::time::Monotonic;
@@ -281,9 +283,12 @@ impl Session {
         self.demand.lock().expect("no code panics while it holds the demand")
     }
 
-    pub(super) fn on_given_back(&self, workflow: &str) {
-        self.demand().on_given_back(workflow, self.io.clock.now());
-        self.given_back.notify_one();
+    /// Notes a record that the cluster has applied.
+    fn on_applied(&self, record: &RunRecord) {
+        if let (Some(Said::Release(Release { lacks_room: true })), Some(run)) = (&record.kind, &record.run) {
+            self.demand().on_given_back(&run.workflow, self.io.clock.now());
+            self.given_back.notify_one();
+        }
     }
 
     /// Asks for the runs that wait in the cluster, as the host has room for them. Never returns.
@@ -432,6 +437,7 @@ impl Session {
             Ok(reply::Kind::RecordRuns(reply)) => {
                 self.demand().on_sent(&rooms);
                 let taken: Vec<_> = self.records().drain(..reply.taken as usize).collect();
+                taken.iter().for_each(|(_, record)| self.on_applied(record));
                 let fenced = taken.iter().filter(|(_, record)| reply.fenced.contains(&record.fence));
                 self.done().extend(fenced.map(|(run, record)| Done::Fenced(*run, record.fence)));
                 if reply.taken == 0 && has_records {
@@ -515,13 +521,13 @@ impl Session {
             };
             let Some((run, news)) = unread.and_then(|news| Some((news.run.clone()?, news))) else { continue };
             let Some(handler) = handlers.get(&(run.workflow.clone(), run.version)).cloned() else { continue };
-            self.demand().on_arrived(&run.workflow);
+            let is_kept = self.demand().on_arrived(&run.workflow);
             let inbox = Arc::new(Inbox::default());
             inbox.push(news);
             self.driven.fetch_add(1, Ordering::SeqCst);
             let (driven, own) = (Driven(self.clone()), inbox.clone());
             let task = async move {
-                drive(&driven.0, run, handler, &own).await;
+                drive(&driven.0, run, handler, &own, is_kept).await;
                 driven.0.done().push(Done::Ended(number, own));
             };
             active.insert(number, Active { fence, inbox, _task: self.io.spawn.spawn("run", Box::pin(task)) });

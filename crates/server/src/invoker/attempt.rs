@@ -38,7 +38,6 @@ use super::journal::Journal;
 use super::policy::{self, next_attempt, short};
 use super::probe::Reach;
 use super::site::Standing;
-use super::trials::Trial;
 use super::{Host, Site, awaited, built_in, commands, journal};
 
 /// The inactivity timeout while other runs are queued for the deployment.
@@ -188,7 +187,12 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
         return Ok(());
     };
     let Some(endpoint) = endpoint else {
-        let why = format!("the job {} has no healthy instance of deployment {}", site.deployment.job, run.version);
+        let mut why = format!("the job {} has no healthy instance of deployment {}", site.deployment.job, run.version);
+        if site.must_yield() {
+            let most = object::jobs::awake_max() - 1;
+            why +=
+                &format!("; only {most} old versions run at once, and the others may be busy: see `cairn job status`");
+        }
         let end = Some(End::Failed(Failure { why, is_unsent: true, ..Failure::default() }));
         drop(view);
         host.record(run, (1, 0), AttemptProgress { end, ..Default::default() }).await;
@@ -218,12 +222,20 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
     });
     let (attempt, mut reading) =
         (Attempt { host, site, endpoint: &endpoint, run, handler, bounds, shared }, Reading::default());
+    let began = host.server.io.clock.now();
     let (sender, frames) = mpsc::channel(1);
     let body = ReceiverStream::new(frames).map(|bytes| Ok::<_, Infallible>(http_body::Frame::data(bytes)));
     let ended = tokio::select! {
         biased;
         stop = attempt.write(start, sender, changed) => Err(stop),
         ended = attempt.read(Body::new(StreamBody::new(body)), &mut reading) => ended,
+    };
+    let now = host.server.io.clock.now();
+    // Trials stay with one invoker, unless its network seems to be at fault.
+    let may_move = trial.is_none() || now.since(began) >= SUSPICION_SILENCE;
+    let undelivered = |end| match end {
+        End::Failed(failure) => End::Failed(Failure { is_undelivered: may_move, ..failure }),
+        end => end,
     };
     let end = match ended {
         Ok(end) => end,
@@ -233,12 +245,11 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
             next_attempt(run, &attempt.handler, reading.has_progressed, format!("{}: {why}", endpoint.url))
         }
         Err(Stop::Undelivered(why)) => {
-            // Rounds must not grow while the deployment is down.
-            trial.as_ref().map(Trial::fail);
+            trial.iter().for_each(|trial| trial.on_undelivered());
             undelivered(next_attempt(run, &attempt.handler, false, format!("{}: {why}", endpoint.url)))
         }
         Err(Stop::Cut { why, has_responded }) => {
-            let crash = trial.as_ref().map_or(Crash::AmongOthers, Trial::fail);
+            let crash = trial.as_ref().map_or(Crash::AmongOthers, |trial| trial.on_cut(now));
             let mut end =
                 next_attempt(run, &attempt.handler, reading.has_progressed, format!("{}: {why}", endpoint.url));
             if endpoint.probe.has_died().await {
@@ -254,14 +265,6 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
     }
     drop(attempt.commit(&mut reading, Some(end)).await);
     Ok(())
-}
-
-/// Has another member make the next attempt.
-fn undelivered(end: End) -> End {
-    match end {
-        End::Failed(failure) => End::Failed(Failure { is_undelivered: true, ..failure }),
-        end => end,
-    }
 }
 
 /// Waits a while for an instance if the deployment is a job that has none. A run without a reason gets one soon, unless

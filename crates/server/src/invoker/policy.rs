@@ -54,7 +54,7 @@ pub(super) fn next_attempt(run: &Run, handler: &DurableHandler, has_progressed: 
 pub(super) fn after_crash(run: &Run, end: End, crash: Crash, has_finished_step: bool) -> End {
     let End::Failed(mut failure) = end else { return end };
     let crashes = losses_of(run) + 1;
-    let strikes = run.strikes + u32::from(crash == Crash::Alone);
+    let strikes = if crash == Crash::Alone { run.strikes + 1 } else { 0 };
     if !has_finished_step && (strikes >= STRIKES_MAX || crashes >= RUN_LOSSES_CEILING) {
         sometimes!("a call that kills its deployment was quarantined");
         let why = failure.why;

@@ -24,6 +24,8 @@ pub(super) struct Site {
     pub(super) buffer: Arc<Semaphore>,
     /// Runs wait for their turn: handlers that only wait are to suspend.
     is_crowded: AtomicBool,
+    /// They are to suspend too, so that the instance can make way for another old version.
+    must_yield: AtomicBool,
     pub(super) crowded: Notify,
     pub(super) trials: Trials,
 }
@@ -60,6 +62,7 @@ impl Site {
             endpoints,
             buffer,
             is_crowded: false.into(),
+            must_yield: false.into(),
             crowded: Notify::new(),
             trials: Trials::default(),
         }
@@ -96,8 +99,14 @@ impl Site {
     fn refresh(&self, rows: &impl Read) -> Result<MutexGuard<'_, Endpoints>, Fault> {
         let mut known = self.endpoints.lock().expect("no code panics while it holds the endpoints");
         if !self.deployment.job.is_empty() {
-            let changes = job::find(rows, &self.deployment.job)?.map(|job| job.changes);
+            let job = job::find(rows, &self.deployment.job)?;
+            let changes = job.as_ref().map(|job| job.changes);
             if changes != known.changes {
+                let must_yield =
+                    job.map_or(Ok(false), |job| jobs::may_become_dormant(rows, &job, self.deployment.id))?;
+                if !self.must_yield.swap(must_yield, Ordering::Relaxed) && must_yield {
+                    self.crowded.notify_waiters();
+                }
                 let endpoint = |url: &String| {
                     let open = known.all.iter().find(|it| it.url == *url).cloned();
                     open.unwrap_or_else(|| Arc::new(Endpoint::new(&self.io, url, self.deployment.is_http1)))
@@ -113,7 +122,11 @@ impl Site {
     }
 
     pub(super) fn is_crowded(&self) -> bool {
-        self.is_crowded.load(Ordering::Relaxed)
+        self.is_crowded.load(Ordering::Relaxed) || self.must_yield()
+    }
+
+    pub(super) fn must_yield(&self) -> bool {
+        self.must_yield.load(Ordering::Relaxed)
     }
 
     pub(super) fn set_crowded(&self, is_crowded: bool) {

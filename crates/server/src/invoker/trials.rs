@@ -1,8 +1,10 @@
 //! Finds the call that keeps killing a deployment's process.
 //!
-//! Calls that were executing at two crashes are on trial, and one invoker has them all. They start in rounds, the likeliest
-//! first. A round ends when its attempts have, or with its probation, and the next is twice as large. So a thousand innocent
-//! calls go on after ten rounds. A failure begins again with a round of one, and only a call that was alone gets a strike.
+//! Calls that were executing at two crashes are on trial, and one invoker has them all. They start in rounds. A round ends when
+//! its attempts have, or with its probation, and the next is twice as large. So a thousand innocent calls go on after ten rounds.
+//!
+//! If the process dies during a probation, the calls of that round are the prime suspects. They go first next time, in small
+//! rounds of their own. A call gets a strike if it was alone in its round.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -16,11 +18,20 @@ use cairn_model::proto::v1::attempt_progress::Crash;
 use cairn_model::rules::workflow::losses_of;
 use cairn_model::time::Monotonic;
 
-/// It doubles with each further crash, because a call may take long to kill its process.
+/// It doubles with each further crash that came after all probations, because a call may take long to kill its process.
 const PROBATION: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(320));
+/// If a crash has come during a probation, the next ones are twice as long as that took, and this much longer.
+const PROBATION_MARGIN: Duration = Duration::from_secs(1);
+/// The prime suspects start in at most so many rounds.
+const PRIME_ROUNDS_MAX: usize = 16;
 
-/// Prime suspects come first, then the calls with most crashes, then the oldest.
-type Rank = (Reverse<(bool, u32)>, u64);
+/// The calls of a lower rank start first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_prime: Reverse<bool>,
+    crashes: Reverse<u32>,
+    run: u64,
+}
 
 /// The trials at one deployment.
 #[derive(Default)]
@@ -29,21 +40,25 @@ pub(super) struct Trials(Mutex<State>);
 #[derive(Default)]
 struct State {
     waiting: BTreeSet<Rank>,
-    /// The attempts under way, of all rounds.
-    executing: usize,
-    /// Counts the failures. A crash ends many attempts, and the first of them notes what all were beside.
-    failures: u64,
-    round: Round,
-    at_failure: Option<(u64, usize)>,
+    /// Counts the rounds.
+    rounds: u64,
+    /// There is none after a failure.
+    round: Option<Round>,
+    /// The round that was on probation at the last crash.
+    blamed: Option<Round>,
+    /// How long after its beginning that was.
+    crash_delay: Option<Duration>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Copy)]
 struct Round {
     number: u64,
+    is_prime: bool,
     /// How many attempts may start, have started, and have not ended.
     size: usize,
     started: usize,
     executing: usize,
+    began: Monotonic,
     until: Monotonic,
 }
 
@@ -51,8 +66,8 @@ struct Round {
 pub(super) struct Trial<'a> {
     trials: &'a Trials,
     rank: Rank,
-    /// Once it has started: its round, and the failures before that.
-    started: Option<(u64, u64)>,
+    /// The number of its round, once it has started.
+    round: Option<u64>,
 }
 
 impl Trials {
@@ -61,61 +76,89 @@ impl Trials {
     }
 
     pub(super) fn enter(&self, run: &Run) -> Trial<'_> {
-        let rank = (Reverse((run.is_prime_suspect, losses_of(run))), run.number);
+        let rank = Rank { is_prime: Reverse(run.is_prime_suspect), crashes: Reverse(losses_of(run)), run: run.number };
         self.state().waiting.insert(rank);
-        Trial { trials: self, rank, started: None }
+        Trial { trials: self, rank, round: None }
+    }
+}
+
+impl State {
+    /// The round that would begin now.
+    fn next_round(&self, now: Monotonic) -> Option<Round> {
+        let first = self.waiting.first()?;
+        let is_prime = first.is_prime.0;
+        let last_size = self.round.filter(|last| last.is_prime == is_prime).map_or(0, |last| last.started);
+        let size = if is_prime {
+            let primes = self.waiting.iter().take_while(|rank| rank.is_prime.0).count();
+            primes.div_ceil(PRIME_ROUNDS_MAX).max(last_size).min(primes)
+        } else {
+            (2 * last_size).max(1)
+        };
+        let probation = match self.crash_delay {
+            Some(delay) => delay * 2 + PROBATION_MARGIN,
+            None => PROBATION.nth((first.crashes.0 + 1).saturating_sub(RUN_LOSSES_MAX)),
+        };
+        Some(Round {
+            number: self.rounds + 1,
+            is_prime,
+            size,
+            started: 0,
+            executing: 0,
+            began: now,
+            until: now + probation,
+        })
     }
 }
 
 impl Trial<'_> {
     /// Whether it is this call's turn. It then counts as executing.
     pub(super) fn start(&mut self, now: Monotonic) -> bool {
-        let State { waiting, executing, failures, round, .. } = &mut *self.trials.state();
-        let is_over = round.executing == 0 && round.started > 0 || now >= round.until;
-        let free = if is_over { (2 * round.started).max(1) } else { round.size - round.started };
-        if !waiting.iter().take(free).any(|rank| *rank == self.rank) {
+        let mut state = self.trials.state();
+        let current = state.round.filter(|round| round.executing > 0 && now < round.until);
+        let Some(round) = current.or_else(|| state.next_round(now)) else { return false };
+        if !state.waiting.iter().take(round.size - round.started).any(|rank| *rank == self.rank) {
             return false;
         }
-        if is_over {
-            let until = now + PROBATION.nth((self.rank.0.0.1 + 1).saturating_sub(RUN_LOSSES_MAX));
-            *round = Round { number: round.number + 1, size: free, started: 0, executing: 0, until };
-        }
-        waiting.remove(&self.rank);
-        round.started += 1;
-        round.executing += 1;
-        *executing += 1;
-        self.started = Some((round.number, *failures));
+        state.waiting.remove(&self.rank);
+        state.rounds = round.number;
+        state.round = Some(Round { started: round.started + 1, executing: round.executing + 1, ..round });
+        self.round = Some(round.number);
         true
     }
 
-    /// Notes that the attempt has failed, and says what that means if the process has died.
-    pub(super) fn fail(&self) -> Crash {
-        let Some((own_round, failures)) = self.started else { return Crash::AmongOthers };
+    /// Notes that the deployment is down. The rounds must not grow meanwhile.
+    pub(super) fn on_undelivered(&self) {
+        self.trials.state().round = None;
+    }
+
+    /// Notes that the attempt's connection has broken, and says what that means if the process has died.
+    pub(super) fn on_cut(&self, now: Monotonic) -> Crash {
         let mut state = self.trials.state();
-        if state.failures == failures {
-            state.at_failure = Some((state.round.number, state.executing));
-            state.failures += 1;
-            state.round = Round { number: state.round.number + 1, ..Round::default() };
+        // A crash ends many attempts, and the first of them ends the round.
+        if let Some(round) = state.round.take() {
+            state.blamed = (round.executing > 0 && now < round.until).then_some(round);
+            state.crash_delay = state.blamed.map(|round| now.since(round.began));
         }
-        match state.at_failure {
-            Some((_, 1)) if state.executing == 1 => Crash::Alone,
-            Some((round, _)) if round == own_round => Crash::AfterStart,
-            _ => Crash::AmongOthers,
+        match state.blamed.filter(|blamed| Some(blamed.number) == self.round) {
+            Some(blamed) if blamed.executing == 1 => Crash::Alone,
+            Some(_) => Crash::AfterStart,
+            None => Crash::AmongOthers,
         }
     }
 }
 
 impl Drop for Trial<'_> {
     fn drop(&mut self) {
-        let mut state = self.trials.state();
-        let Some((round, _)) = self.started else {
-            state.waiting.remove(&self.rank);
-            return;
-        };
-        state.executing -= 1;
-        state.round.executing -= usize::from(state.round.number == round);
-        if state.executing == 0 && state.waiting.is_empty() {
-            state.round = Round { number: state.round.number + 1, ..Round::default() };
+        let State { waiting, round, .. } = &mut *self.trials.state();
+        if self.round.is_none() {
+            waiting.remove(&self.rank);
+        }
+        if let Some(own) = round.as_mut().filter(|round| Some(round.number) == self.round) {
+            own.executing -= 1;
+            // The trials of a later crash begin with one call again.
+            if own.executing == 0 && waiting.is_empty() {
+                (own.size, own.started) = (0, 0);
+            }
         }
     }
 }
@@ -137,18 +180,18 @@ mod tests {
             let (trials, mut now, mut crashes) = (Trials::default(), Monotonic::default(), 0);
             while runs[culprit].strikes < STRIKES_MAX {
                 let mut all: Vec<_> = runs.iter().map(|run| trials.enter(run)).collect();
-                while all[culprit].started.is_none() {
+                while all[culprit].round.is_none() {
                     now = now + Duration::from_secs(1);
-                    all.iter_mut().filter(|it| it.started.is_none()).for_each(|it| _ = it.start(now));
+                    all.iter_mut().filter(|it| it.round.is_none()).for_each(|it| _ = it.start(now));
                 }
-                for (run, trial) in runs.iter_mut().zip(all).filter(|(_, trial)| trial.started.is_some()) {
-                    let crash = trial.fail();
+                for (run, trial) in runs.iter_mut().zip(all).filter(|(_, trial)| trial.round.is_some()) {
+                    let crash = trial.on_cut(now);
                     run.invocation.iter_mut().for_each(|it| it.crashes += 1);
                     run.is_prime_suspect = crash != Crash::AmongOthers;
-                    run.strikes += u32::from(crash == Crash::Alone);
+                    run.strikes = if crash == Crash::Alone { run.strikes + 1 } else { 0 };
                 }
                 crashes += 1;
-                assert!(crashes < 12, "call {culprit} is not found");
+                assert!(crashes <= 4, "call {culprit} is not found");
             }
             assert_eq!(runs.iter().filter(|run| run.strikes > 0).count(), 1);
         }

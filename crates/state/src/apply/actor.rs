@@ -121,7 +121,7 @@ fn write_record(apply: &mut Apply<'_>, node: &str, record: &Record, lease: Lease
 fn renew(apply: &mut Apply<'_>, node: &NodeEntry) -> Result<(), NoAnswer> {
     lease::renew(apply, node.lease)?;
     let Some(task) = node.record.task.filter(|_| apply.has(format::VERSION_GATE)) else { return Ok(()) };
-    let is_standby = gate::holds_back(apply, task)?;
+    let is_standby = gate::review(apply, task)?;
     if is_standby == node.record.is_standby {
         return Ok(());
     }

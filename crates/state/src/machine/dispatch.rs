@@ -196,7 +196,7 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
             if let Some(v1::change_run::Change::Resume(v1::ResumeRun { version: Some(version), .. })) =
                 change.change =>
         {
-            answer(workflow::move_to_version(apply, change, version)?, reply::Kind::ChangeRun)
+            answer(workflow::move_to_version(apply, change, version, user)?, reply::Kind::ChangeRun)
         }
         command::Kind::ChangeRun(change) => answer(workflow::change(apply, change, user)?, reply::Kind::ChangeRun),
         command::Kind::KeepHost(keep) => answer(workflow::keep_host(apply, keep, user)?, reply::Kind::KeepHost),

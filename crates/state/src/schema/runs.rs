@@ -108,6 +108,7 @@ key! {
         is_deployed: bool,
         /// No host has had these runs, so they get the newest version that is served.
         is_unversioned: bool,
+        needs_room: bool,
     }
 }
 

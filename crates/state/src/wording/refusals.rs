@@ -109,6 +109,8 @@ codes! {
         => format!("no live host serves version {version} of {workflow}");
     MoveInStep { workflow: &'a str, id: &'a str } = "move_in_step", Reject::Conflict
         => format!("run {workflow}/{id} may be in a step on its host; first: cairn workflow pause {workflow}/{id}");
+    MoveBeforeStart { workflow: &'a str, id: &'a str } = "move_before_start", Reject::Conflict
+        => format!("run {workflow}/{id} has had no host yet, and gets the newest version when one takes it");
     MoveOfDeployedCall { workflow: &'a str, id: &'a str } = "move_of_deployed_call", Reject::Conflict
         => format!("run {workflow}/{id} is a call of a deployment, and moves with --deployment");
 

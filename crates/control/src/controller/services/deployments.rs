@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use cairn_model::error::Fault;
-use cairn_model::limits::JOB_DEPLOYMENTS_MAX;
 use cairn_model::proto::v1::{ChangeInstances, JobDeployment};
 use cairn_state::workflow::dispatch;
 use cairn_state::workflow::object::{self, jobs};
@@ -52,7 +51,7 @@ impl ServiceView<'_> {
     /// Chooses the old deployments that go without instances. Those whose runs are due come first, and then those that
     /// have an instance already. An instance with calls under way is never stopped for another.
     pub(super) fn find_dormant(&self) -> Result<BTreeSet<u64>, Fault> {
-        let awake_max = limit!(JOB_DEPLOYMENTS_MAX).max(2);
+        let awake_max = jobs::awake_max();
         if self.job.deployments.len() <= awake_max || self.cluster.head.format < format::DORMANT_DEPLOYMENTS {
             return Ok(BTreeSet::new());
         }

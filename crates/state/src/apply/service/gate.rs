@@ -33,32 +33,41 @@ pub(crate) fn instance_of(apply: &Apply<'_>, user: &str, named: u64) -> Result<O
     Ok(task.filter(|task| task.instance.is_some()).map(|task| (task.id, task.job)))
 }
 
-/// Whether an instance is to get no new work. This may write its job's row.
-pub(crate) fn holds_back(apply: &mut Apply<'_>, task: u64) -> Result<bool, Fault> {
-    let Some(task) = rows::task::find(&apply.rows, TaskId(task))? else { return Ok(false) };
-    let Some((instance, mut job)) = task.instance.as_ref().zip(job::find(&apply.rows, &task.job)?) else {
-        return Ok(false);
-    };
+/// Whether an instance is to get no new work.
+pub(crate) fn holds_back(apply: &Apply<'_>, task: u64) -> Result<bool, Fault> {
+    let Some((instance, job)) = unproven(apply, task)? else { return Ok(false) };
+    Ok(is_closed(counts(&apply.rows, &job)?, &instance))
+}
+
+/// Like [`holds_back`], for a command that can no longer be refused. Each host and node asks every second, so this stores
+/// the counts in the job's row until an instance changes.
+pub(crate) fn review(apply: &mut Apply<'_>, task: u64) -> Result<bool, Fault> {
+    let Some((instance, job)) = unproven(apply, task)? else { return Ok(false) };
+    let gate = counts(&apply.rows, &job)?;
+    if job.gate != Some(gate) {
+        save::job(apply, &Job { gate: Some(gate), ..job })?;
+    }
+    Ok(is_closed(gate, &instance))
+}
+
+fn is_closed(gate: VersionGate, instance: &Instance) -> bool {
+    let is_needed = instance.healthy && gate.unproven > LOAD_FACTOR_MAX * gate.good;
+    let is_closed = gate.good > 0 && !is_needed;
+    sometimes!(is_closed, "an unproven version was held back");
+    is_closed
+}
+
+/// An instance and its job, if the job has a good version and the instance has another.
+fn unproven(apply: &Apply<'_>, task: u64) -> Result<Option<(Instance, Job)>, Fault> {
+    let Some(task) = rows::task::find(&apply.rows, TaskId(task))? else { return Ok(None) };
+    let Some((instance, job)) = task.instance.zip(job::find(&apply.rows, &task.job)?) else { return Ok(None) };
     if job.good_version == 0
         || is_good(&apply.rows, &job, instance.version)?
         || damage::of_job(&apply.head, &apply.rows, &job)?.is_some()
     {
-        return Ok(false);
+        return Ok(None);
     }
-    // Each host and node asks every second, so the counts are kept until an instance changes.
-    let gate = match job.gate.filter(|gate| gate.changes == job.changes) {
-        Some(gate) => gate,
-        None => {
-            let gate = count(&apply.rows, &job)?;
-            job.gate = Some(gate);
-            save::job(apply, &job)?;
-            gate
-        }
-    };
-    let is_needed = instance.healthy && gate.unproven > LOAD_FACTOR_MAX * gate.good;
-    let holds_back = gate.good > 0 && !is_needed;
-    sometimes!(holds_back, "an unproven version was held back");
-    Ok(holds_back)
+    Ok(Some((instance, job)))
 }
 
 /// Whether a version runs the same as the job's good one.
@@ -70,7 +79,10 @@ fn is_good(rows: &impl Read, job: &Job, version: u64) -> Result<bool, Fault> {
     Ok(both.is_some_and(|(own, good)| is_alike(&own, &good)))
 }
 
-fn count(rows: &impl Read, job: &Job) -> Result<VersionGate, Fault> {
+fn counts(rows: &impl Read, job: &Job) -> Result<VersionGate, Fault> {
+    if let Some(gate) = job.gate.filter(|gate| gate.changes == job.changes) {
+        return Ok(gate);
+    }
     let mut gate = VersionGate { changes: job.changes, good: 0, unproven: 0 };
     let mut known = BTreeMap::new();
     for task in rows::service::instances(rows, &job.name)? {

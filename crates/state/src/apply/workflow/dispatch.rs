@@ -8,9 +8,12 @@
 //! Only a host knows its room. It gets any number of a workflow's runs until it gives one back, and from then on as many as
 //! it asks for. So a cluster below its capacity pays nothing for this.
 
+use std::collections::BTreeMap;
+
 use cairn_model::error::Fault;
 use cairn_model::proto::v1::{HostRoom, Run};
 use cairn_model::rules::format;
+use cairn_model::rules::workflow::is_on_trial;
 
 use super::host::{drain, fence};
 use super::run::{self, put, take_listed};
@@ -21,11 +24,14 @@ use crate::rows::workflow::dispatch::{
 };
 use crate::rows::workflow::host::{find, served_row};
 use crate::rows::workflow::object::is_deployed;
-use crate::schema::{HOST_ROOMS, RUNS, RoomKey, SERVED_VERSIONS};
+use crate::schema::{DueKey, HOST_ROOMS, RUNS, RoomKey, RunKey, SERVED_VERSIONS};
+use crate::storage::{OwnedRow, Range};
 
 /// Assigns a run to a host that serves its version, speaks its protocol and has room. Without one, the run waits.
 pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
-    place_with(apply, run, Preference::Next)
+    // One invoker orders all trials.
+    let is_tried = is_deployed(run) && is_on_trial(run);
+    place_with(apply, run, if is_tried { Preference::First } else { Preference::Next })
 }
 
 pub(super) fn place_with(apply: &mut Apply<'_>, run: &mut Run, preference: Preference) -> Result<(), Fault> {
@@ -48,7 +54,7 @@ pub(super) fn place_with(apply: &mut Apply<'_>, run: &mut Run, preference: Prefe
     if is_unversioned(run) {
         run.version = version.number;
     }
-    if !needs_room(run) {
+    if is_deployed(run) && !needs_room(run) {
         run.due_since_ms = 0;
     }
     run.host = choice.host;
@@ -66,12 +72,15 @@ pub(super) fn place_with(apply: &mut Apply<'_>, run: &mut Run, preference: Prefe
     Ok(())
 }
 
-/// Takes a run back from its host, which either has no room for it, or stops.
-pub(super) fn release(apply: &mut Apply<'_>, run: &mut Run, lacks_room: bool) -> Result<(), Fault> {
+/// Takes a run back from its host, which either has no room for it, or stops. Its handler has `seen` so many entries.
+pub(super) fn release(apply: &mut Apply<'_>, run: &mut Run, lacks_room: bool, seen: u64) -> Result<(), Fault> {
     if lacks_room {
         sometimes!("a host without room gave a run back");
         HOST_ROOMS.put(&mut apply.rows, room_key(run, run.host), &0)?;
         run.waits_for.clear();
+        if !is_deployed(run) {
+            run.idle = seen >= run.entries;
+        }
     } else {
         sometimes!("a stopping host released a run");
         drain(apply, run.host)?;
@@ -90,24 +99,40 @@ pub(super) fn set_room(apply: &mut Apply<'_>, host: u64, room: &HostRoom) -> Res
     }
 }
 
-/// Assigns up to `most` waiting runs, and returns their number.
+/// Assigns up to `most` waiting runs, and returns their number. Queues may share a host's room, so the oldest run of all
+/// goes first.
 pub(super) fn place_waiting(apply: &mut Apply<'_>, most: usize) -> Result<usize, Fault> {
-    let mut placed = 0;
+    let mut heads = BTreeMap::new();
     for queue in queues(&apply.rows)? {
-        while placed < most
-            && let Some(first) = queue.clone().first(&apply.rows)?
+        note_head(apply, &mut heads, queue)?;
+    }
+    let mut placed = 0;
+    while placed < most
+        && let Some((_, (first, queue))) = heads.pop_first()
+    {
+        if let Some(run) = RUNS.get(&apply.rows, &first.value)?
+            && !has_taker(&apply.head, &apply.rows, &run)?
         {
-            if let Some(run) = RUNS.get(&apply.rows, &first.value)?
-                && !has_taker(&apply.head, &apply.rows, &run)?
-            {
-                break;
-            }
-            placed += 1;
-            if let Some(mut run) = take_listed(apply, &first)? {
-                place(apply, &mut run)?;
-                put(apply, &mut run)?;
-            }
+            continue;
         }
+        placed += 1;
+        if let Some(mut run) = take_listed(apply, &first)? {
+            place(apply, &mut run)?;
+            put(apply, &mut run)?;
+        }
+        note_head(apply, &mut heads, queue)?;
     }
     Ok(placed)
+}
+
+type Queue = Range<DueKey<'static>, RunKey>;
+/// The first row of each queue, by when its run became due, and by that run's number.
+type Heads = BTreeMap<(u64, u64), (OwnedRow<DueKey<'static>, RunKey>, Queue)>;
+
+fn note_head(apply: &Apply<'_>, heads: &mut Heads, queue: Queue) -> Result<(), Fault> {
+    if let Some(first) = queue.clone().first(&apply.rows)? {
+        let DueKey { since_ms, run, .. } = first.key()?;
+        heads.insert((since_ms, run), (first, queue));
+    }
+    Ok(())
 }

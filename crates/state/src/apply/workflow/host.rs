@@ -125,7 +125,7 @@ fn renew(apply: &mut Apply<'_>, mut host: RunHost, protocol: u32) -> Result<Resu
     host.renewed_ms = apply.head.cluster_time_ms;
     host.is_suspect = false;
     write(apply, &host)?;
-    if host.task > 0 && gate::holds_back(apply, host.task)? != host.is_standby {
+    if host.task > 0 && gate::review(apply, host.task)? != host.is_standby {
         review_standbys(apply, &host.job)?;
     }
     Ok(Ok(()))
@@ -140,7 +140,7 @@ pub(crate) fn review_standbys(apply: &mut Apply<'_>, job: &str) -> Result<(), Fa
     hosts.retain(|host| host.job == job && !host.gone);
     let mut has_changed = false;
     for host in &mut hosts {
-        if gate::holds_back(apply, host.task)? != host.is_standby {
+        if gate::review(apply, host.task)? != host.is_standby {
             set_listed(apply, host, false)?;
             host.is_standby = !host.is_standby;
             set_listed(apply, host, true)?;
@@ -227,7 +227,13 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
     write(apply, &host)?;
     review_standbys(apply, &host.job)?;
     if protocol > 0 {
-        object::put_hosted(apply, &keep.objects)?;
+        let is_standby = host.task > 0 && find(&apply.rows, id)?.is_some_and(|it| it.is_standby);
+        for object in &keep.objects {
+            // The calls of an object that only a standby has are accepted, and wait.
+            if !is_standby || rows::workflow::object::service(&apply.rows, &object.name)?.is_none() {
+                object::put_hosted(apply, std::slice::from_ref(object))?;
+            }
+        }
     }
     if protocol > 0 && keep.survived > 0 {
         quarantine::pardon(apply, &host, &[keep.survived])?;

@@ -77,7 +77,12 @@ pub(crate) fn move_to_version<'a>(
     apply: &mut Apply<'_>,
     ChangeRun { workflow, id, .. }: &'a ChangeRun,
     version: u32,
+    user: &str,
 ) -> Result<Result<ChangeRunReply, Refusal<'a>>, Fault> {
+    // The choice of code is not for a user who may only change this run.
+    if let Err(reject) = host::check_permission(apply, user, workflow) {
+        return Ok(Err(reject.into()));
+    }
     let Some(run) = rows::workflow::find(&apply.rows, workflow, id)? else {
         return Ok(Err(missing(workflow, id).into()));
     };
@@ -91,6 +96,9 @@ pub(crate) fn move_to_version<'a>(
         if !rows::workflow::host::is_served(&apply.rows, workflow, version)? {
             return Ok(Err(RefusalDetail::VersionNotServed { workflow, version: version.into() }.into()));
         }
+        if rows::workflow::dispatch::is_unversioned(&run) || run.is_queued && run.fence == 0 {
+            return Ok(Err(RefusalDetail::MoveBeforeStart { workflow, id }.into()));
+        }
         // A host does not hear that a run has left it, and would go on with the step.
         if run.host > 0 && !keeps_host && !run.idle && run.state() == RunState::Running {
             return Ok(Err(RefusalDetail::MoveInStep { workflow, id }.into()));
@@ -102,9 +110,6 @@ pub(crate) fn move_to_version<'a>(
         }
         if is_moved {
             sometimes!("a run moved to another version");
-            if rows::workflow::dispatch::is_unversioned(run) {
-                run.due_since_ms = 0;
-            }
             run.version = version;
             if keeps_host {
                 host::fence(apply, run);

@@ -110,7 +110,8 @@ pub(super) fn count_loss(apply: &Apply<'_>, run: &mut Run, host: &RunHost, is_lo
 pub(super) fn count_crash(run: &mut Run, crash: Crash) {
     run.invocation.iter_mut().for_each(|it| it.crashes = it.crashes.saturating_add(1));
     run.is_prime_suspect = matches!(crash, Crash::AfterStart | Crash::Alone);
-    run.strikes = run.strikes.saturating_add(u32::from(crash == Crash::Alone));
+    // Calls that are not on trial execute beside it, and may have caused an earlier strike.
+    run.strikes = if crash == Crash::Alone { run.strikes.saturating_add(1) } else { 0 };
 }
 
 pub(super) fn clear(run: &mut Run) {

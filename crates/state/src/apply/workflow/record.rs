@@ -209,7 +209,7 @@ fn apply_record(
             note_status(apply, run, record, waits, host);
             signal::note_unread(apply, run, record)?;
         }
-        Said::Release(it) => dispatch::release(apply, run, it.lacks_room)?,
+        Said::Release(it) => dispatch::release(apply, run, it.lacks_room, record.seen)?,
     }
     if run.state() == RunState::Running
         && !rows::workflow::object::is_deployed(run)

@@ -24,6 +24,9 @@ pub(crate) fn turn(apply: &mut Apply<'_>) -> Result<u64, Fault> {
     let now = ClusterTime(apply.head.cluster_time_ms);
     let mut left = limit!(TURN_RUNS_MAX);
     for host in hosts(&apply.rows)? {
+        // The departure of an earlier host of its job may have changed it.
+        let current = if host.task > 0 { rows::workflow::host::find(&apply.rows, host.id)? } else { None };
+        let host = current.unwrap_or(host);
         if is_lost(&apply.head, &host, now) {
             sometimes!("a host of workflows was lost");
             left = left.saturating_sub(host::leave(apply, host, true)?);

@@ -30,7 +30,7 @@ pub(crate) fn queue_of(run: &Run) -> Queue<'_> {
     let is_deployed = object::is_deployed(run);
     let protocol = if is_deployed { PROTOCOL } else { run.protocol };
     let version = WorkflowVersion { workflow: &run.workflow, protocol, number: run.version };
-    Queue { version, is_deployed, is_unversioned: is_unversioned(run) }
+    Queue { version, is_deployed, is_unversioned: is_unversioned(run), needs_room: needs_room(run) }
 }
 
 /// The room that a run takes on a host.
@@ -38,9 +38,14 @@ pub(crate) fn room_key(run: &Run, host: u64) -> RoomKey<'_> {
     RoomKey { host, deployment: if object::is_deployed(run) { run.version } else { 0 }, workflow: &run.workflow }
 }
 
-/// A suspended call takes no room until its next attempt is due.
+/// Whether a run is known to need room for its next move.
 pub(crate) fn needs_room(run: &Run) -> bool {
-    !(object::is_deployed(run) && run.idle)
+    if object::is_deployed(run) {
+        // A suspended call takes none until its next attempt is due.
+        return !run.idle;
+    }
+    // A run that was given back is idle until its journal grows. The new entry may be a timeout that ends its wait.
+    run.idle || run.fence == 0 && !run.cancelled
 }
 
 /// The version of the hosts that could take a run now.
@@ -58,9 +63,9 @@ pub(crate) enum Preference {
     /// The next in turn.
     #[default]
     Next,
-    /// The same, but this one comes last.
+    /// The next in turn, with this host last.
     Avoiding(u64),
-    /// Always the same one.
+    /// The host with the lowest id.
     First,
 }
 

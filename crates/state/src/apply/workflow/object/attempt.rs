@@ -236,8 +236,7 @@ fn finish(apply: &mut Apply<'_>, run: &mut Run, record: &RunRecord, ended: &End)
             if failure.crash() != Crash::None {
                 quarantine::count_crash(run, failure.crash());
                 if workflow::is_on_trial(run) {
-                    // One invoker orders all trials.
-                    dispatch::place_with(apply, run, Preference::First)?;
+                    dispatch::place(apply, run)?;
                 }
             }
             rest(apply, run, Some(failure.pause_ms))?;

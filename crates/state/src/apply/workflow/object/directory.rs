@@ -189,6 +189,9 @@ pub(crate) fn notify_runs(apply: &mut Apply<'_>, most: usize) -> Result<usize, F
         } else if object::is_backing_off(&run) && (notice == Notice::Changed || !super::invocation(&mut run).is_pinned)
         {
             attempt::wake(apply, &mut run)?;
+        } else if run.host == 0 && run.due_since_ms > 0 {
+            // A backlog that has not begun goes to the new version.
+            attempt::follow_service(apply, &mut run)?;
         }
         run::put(apply, &mut run)?;
     }

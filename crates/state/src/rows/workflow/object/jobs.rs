@@ -23,6 +23,20 @@ pub(crate) fn entry(rows: &impl Read, of: &Deployment) -> Result<Option<(Job, Jo
     Ok(job.deployments.iter().find(|it| it.id == of.id).copied().map(|entry| (job, entry)))
 }
 
+/// How many of a job's deployments have instances.
+pub fn awake_max() -> usize {
+    limit!(JOB_DEPLOYMENTS_MAX).max(2)
+}
+
+/// Whether a deployment is an old one, of a job that has too many for all to have instances.
+pub fn may_become_dormant(rows: &impl Read, job: &Job, id: u32) -> Result<bool, Fault> {
+    if job.deployments.len() <= awake_max() {
+        return Ok(false);
+    }
+    let current = [program_at(rows, job, job.version)?, program_at(rows, job, job.good_version)?];
+    Ok(job.deployments.iter().any(|it| it.id == id && !current.contains(&it.program)))
+}
+
 /// Whether an instance can take calls of this program.
 pub fn serves(task: &Task, program: u64) -> bool {
     let instance = task.instance.as_ref().filter(|it| it.program == program);
