@@ -22,6 +22,18 @@ struct Counts {
     /// The asks that were refused within a third of their time, and later.
     refused_early: AtomicU64,
     refused_late: AtomicU64,
+    /// How often a connection broke under waiting asks, and when it last did, in milliseconds.
+    breaks: AtomicU64,
+    broke_at: AtomicU64,
+}
+
+impl Counts {
+    fn note_cut_off(&self) {
+        let now = super::now().as_millis() as u64;
+        if now > self.broke_at.swap(now, Relaxed) + MEAN_MS {
+            self.breaks.fetch_add(1, Relaxed);
+        }
+    }
 }
 
 struct Slow(Arc<Counts>);
@@ -37,11 +49,12 @@ impl Actor for Slow {
     }
 }
 
-async fn ask_forever(system: System, counts: Arc<Counts>, mut rng: RngStream) {
+async fn ask_forever(system: System, counts: Arc<Counts>, round_trip: Duration, mut rng: RngStream) {
     let pause = Duration::from_millis(MEAN_MS / *rng.pick(&[2, 4]));
     // A handler's time varies only if even the longest fits well into the timeout.
     let (timeout_ms, spread) = *rng.pick(&[(200, 0), (500, 0), (1_000, MEAN_MS), (3_000, 0), (3_000, MEAN_MS)]);
-    let timeout = Duration::from_millis(timeout_ms);
+    // The actor leaves a fifth of the timeout for the network.
+    let timeout = Duration::from_millis(timeout_ms).max(round_trip * 5);
     let actor = system.actor::<Slow>("slow@hot").expect("it is an address");
     loop {
         let (actor, counts) = (actor.clone(), counts.clone());
@@ -52,6 +65,9 @@ async fn ask_forever(system: System, counts: Arc<Counts>, mut rng: RngStream) {
                 Ok(()) => &counts.answered,
                 Err(error) if error.kind() == ErrorKind::Full && super::now() < began + timeout / 3 => {
                     &counts.refused_early
+                }
+                Err(error) if error.kind() == ErrorKind::Unknown && super::now() < began + timeout * 9 / 10 => {
+                    return counts.note_cut_off();
                 }
                 Err(_) => &counts.refused_late,
             };
@@ -73,29 +89,35 @@ pub(super) async fn run(stage: &Stage, rng: &mut RngStream) -> Result<(), BoxErr
         system.spawn_with("slow", Slow(own.clone()), Options::new()).expect("the name is free");
         let _ = started.send(());
         match local {
-            Some(rng) => ask_forever(system, own, rng).await,
+            Some(rng) => ask_forever(system, own, Duration::ZERO, rng).await,
             None => std::future::pending().await,
         }
     });
     is_started.await?;
-    let own = counts.clone();
+    let (own, round_trip) = (counts.clone(), stage.delay_max * 2);
     let _caller = remote.map(|rng| {
         stage.start(|io, client, address| async move {
             let system = System::builder("caller").listen(address).start(io, client).await;
-            ask_forever(system.expect("the cluster answers"), own, rng).await;
+            ask_forever(system.expect("the cluster answers"), own, round_trip, rng).await;
         })
     });
     let take = || {
-        [&counts.handled, &counts.answered, &counts.refused_early, &counts.refused_late].map(|it| it.swap(0, Relaxed))
+        [&counts.handled, &counts.answered, &counts.refused_early, &counts.refused_late, &counts.breaks]
+            .map(|it| it.swap(0, Relaxed))
     };
     sleep(PHASE).await;
     take();
     sleep(PHASE).await;
-    let [handled, answered, early, late] = take();
+    let [handled, answered, early, late, breaks] = take();
     let capacity = PHASE.as_millis() as u64 / MEAN_MS;
-    if answered * 5 < handled * 4 || handled * 5 < capacity * 4 || early < late {
+    // A broken connection loses the replies that are under way, and the actor is idle until the caller is back.
+    let (lost, idle) = (breaks * 3, breaks * 10);
+    if (answered + lost) * 5 < handled * 4 || (handled + idle) * 5 < capacity * 4 || early + idle < late {
         let what = format!("handled {handled} asks of {capacity} that it could, and answered {answered} in time");
-        return Err(format!("an overloaded actor has {what}; {early} failed at once, and {late} late").into());
+        return Err(format!(
+            "an overloaded actor has {what}; {early} failed at once, and {late} late, with {breaks} broken connections"
+        )
+        .into());
     }
     Ok(())
 }

@@ -44,7 +44,8 @@ impl Load for Capacity {
         let endpoints = Vec::from_iter(servers.iter().map(|host| host.address(0)));
         let (io, node) = world.host().boot();
         let client = Client::new(io, &endpoints, CALL_MAX);
-        let stage = Stage { world, servers: servers.clone(), endpoints, client };
+        let stage =
+            Stage { world, servers: servers.clone(), endpoints, client, delay_max: run.cluster.plan.weather.delay_max };
         let drill = node.spawn(stage.run(run.rng("loads above capacity")));
         run.cluster.drill_under_brief_faults(&servers, run.ask(drill)).await
     }
@@ -56,6 +57,8 @@ struct Stage {
     servers: Vec<Arc<Host>>,
     endpoints: Vec<Address>,
     client: Client,
+    /// The longest time that a message takes over the network.
+    delay_max: Duration,
 }
 
 impl Stage {

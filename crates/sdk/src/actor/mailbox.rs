@@ -57,6 +57,10 @@ impl<R> Origin<R> {
         let deadline = match self {
             // A local caller that has gone has withdrawn its message, so the clock need not be read for that.
             Self::Ask(responder) if !needed.is_zero() => responder.deadline(),
+            // The caller has lost its connection, and with it the reply.
+            Self::Remote(delivery) if delivery.deadline.is_some() && !needed.is_zero() && delivery.is_orphan() => {
+                return true;
+            }
             Self::Remote(delivery) => delivery.deadline,
             Self::Ask(_) | Self::Tell | Self::Overflow => None,
         };
