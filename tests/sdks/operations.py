@@ -552,6 +552,14 @@ def unsupported_features_are_refused_by_name(stack):
 
 
 @test
+def calls_are_answered_beyond_hypercorns_limit_of_requests_on_a_connection(stack):
+    cairn = Cairn(stack)
+    cairn.add(deployment(stack, "python-h2", cairn.key()))
+    with ThreadPoolExecutor(32) as pool:
+        same(set(pool.map(lambda _: cairn.request("POST", "/Plain/run", []).status, range(5_000))), {200})
+
+
+@test
 def the_examples_of_the_docs_run(stack):
     page = (HERE / "../../docs/reference/objects.md").read_text()
     directory, port = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()

@@ -8,7 +8,7 @@
 
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -31,6 +31,8 @@ const STREAM_BYTES: u32 = 128 * 1024;
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(60);
 /// hyper gives no notice of their arrival.
 const SETTINGS_POLL: Duration = Duration::from_millis(1);
+/// After 1,000 requests on a connection, Hypercorn never answers those that are still open. So it gets fewer.
+const HYPERCORN_REQUESTS_MAX: usize = 900;
 
 type Stream = MaybeHttpsStream<TokioIo<tokio::net::TcpStream>>;
 #[cfg(target_os = "linux")]
@@ -44,6 +46,9 @@ struct Link {
     driver: Arc<Mutex<Option<Driver>>>,
     /// The requests that wait for their responses, or were dropped while they did.
     unanswered: Arc<AtomicUsize>,
+    /// How often the pool has handed it out again.
+    reuses: AtomicUsize,
+    is_hypercorn: AtomicBool,
 }
 
 struct Pool {
@@ -77,6 +82,10 @@ impl Link {
     fn streams_max(&self) -> Option<usize> {
         lock(&self.driver).as_ref().map(Connection::current_max_send_streams)
     }
+
+    fn is_used_up(&self) -> bool {
+        self.is_hypercorn.load(Relaxed) && self.reuses.load(Relaxed) >= HYPERCORN_REQUESTS_MAX
+    }
 }
 
 impl Pool {
@@ -89,6 +98,10 @@ impl Pool {
             link.unanswered.fetch_sub(1, Relaxed);
             match response {
                 Ok(response) => {
+                    let server = response.headers().get(http::header::SERVER);
+                    if server.is_some_and(|name| name.as_bytes().starts_with(b"hypercorn")) {
+                        link.is_hypercorn.store(true, Relaxed);
+                    }
                     return Ok(response.map(|body| {
                         Body::new(body.map_frame(move |frame| {
                             let _counts_as_stream = &link;
@@ -124,8 +137,10 @@ impl Pool {
 
     fn free(&self) -> Option<Arc<Link>> {
         let mut links = lock(&self.links);
-        links.retain(|link| link.streams_max().is_some());
-        links.iter().find(|link| Some(Arc::strong_count(link)) <= link.streams_max()).cloned()
+        links.retain(|link| link.streams_max().is_some() && !link.is_used_up());
+        let link = links.iter().find(|link| Some(Arc::strong_count(link)) <= link.streams_max())?;
+        link.reuses.fetch_add(1, Relaxed);
+        Some(link.clone())
     }
 
     async fn open(&self) -> Result<Arc<Link>, BoxError> {
@@ -143,7 +158,13 @@ impl Pool {
                 .await?;
             let driver = Arc::new(Mutex::new(Some(driver)));
             let unanswered = Arc::<AtomicUsize>::default();
-            let link = Arc::new(Link { sender, driver: driver.clone(), unanswered: unanswered.clone() });
+            let link = Arc::new(Link {
+                sender,
+                driver: driver.clone(),
+                unanswered: unanswered.clone(),
+                reuses: 0.into(),
+                is_hypercorn: false.into(),
+            });
             tokio::spawn(async move {
                 std::future::poll_fn(|cx| {
                     let mut driver = lock(&driver);
