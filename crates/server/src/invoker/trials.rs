@@ -89,7 +89,8 @@ impl State {
         let is_prime = first.is_prime.0;
         let last_size = self.round.filter(|last| last.is_prime == is_prime).map_or(0, |last| last.started);
         let size = if is_prime {
-            let primes = self.waiting.iter().take_while(|rank| rank.is_prime.0).count();
+            // Those of earlier crashes do not count, or the same few would start together again.
+            let primes = self.waiting.iter().take_while(|it| it.is_prime.0 && it.crashes == first.crashes).count();
             primes.div_ceil(PRIME_ROUNDS_MAX).max(last_size).min(primes)
         } else {
             (2 * last_size).max(1)
