@@ -100,7 +100,8 @@ pub const UNREAD_NAMES_MAX: usize = 10;
 pub const UNREAD_PLACES_MAX: usize = 20;
 /// Deployments.
 pub const DEPLOYMENTS_MAX: u32 = 1_000;
-/// Versions of one job that are deployments, and have instances. Further ones get an instance when a run is due.
+/// Versions of one job that are deployments, and have instances. Further ones get an instance when a run is due. It is
+/// exceeded only while all of them stay busy.
 pub const JOB_DEPLOYMENTS_MAX: usize = 8;
 /// Names of deployments' services. One counts while a deployment has it, and then for as long as it has state or runs.
 pub const SERVICE_NAMES_MAX: u64 = 10_000;

@@ -190,8 +190,9 @@ pub(super) async fn run(host: &Host, site: &Site, run: &Run, changed: &Notify) -
         let mut why = format!("the job {} has no healthy instance of deployment {}", site.deployment.job, run.version);
         if site.must_yield() {
             let most = object::jobs::awake_max() - 1;
-            why +=
-                &format!("; only {most} old versions run at once, and the others may be busy: see `cairn job status`");
+            why += &format!(
+                "; {most} old versions run at once, and one more each minute while all are busy: see `cairn job status`"
+            );
         }
         let end = Some(End::Failed(Failure { why, is_unsent: true, ..Failure::default() }));
         drop(view);

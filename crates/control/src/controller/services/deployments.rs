@@ -1,14 +1,19 @@
 //! A job that is a deployment: which instance is asked for its services, and which retired ones stay for their runs.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::proto::v1::{ChangeInstances, JobDeployment};
+use cairn_model::time::ClusterTime;
 use cairn_state::workflow::dispatch;
 use cairn_state::workflow::object::{self, jobs};
 use cairn_state::{format, publish, service, task};
 
 use super::view::{Seen, ServiceView};
+
+/// A burst of due runs takes turns at the instances of old deployments. After this time without a turn, it is no burst.
+const WAKE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An instance that the leader is to ask for its services.
 #[derive(Clone, Debug, PartialEq)]
@@ -49,7 +54,8 @@ impl ServiceView<'_> {
     }
 
     /// Chooses the old deployments that go without instances. Those whose runs are due come first, and then those that
-    /// have an instance already. An instance with calls under way is never stopped for another.
+    /// have an instance already. An instance with calls under way is never stopped for another. If all stay busy, one
+    /// more deployment gets an instance after each [`WAKE_INTERVAL`].
     pub(super) fn find_dormant(&self) -> Result<BTreeSet<u64>, Fault> {
         let awake_max = jobs::awake_max();
         if self.job.deployments.len() <= awake_max || self.cluster.head.format < format::DORMANT_DEPLOYMENTS {
@@ -58,17 +64,23 @@ impl ServiceView<'_> {
         let good = self.good.as_ref().map_or(0, service::program_of);
         let called = dispatch::called_deployments(self.cluster.rows)?;
         let mut ranked = Vec::new();
+        let (mut busy, mut last_woken) = (0, ClusterTime(0));
         for old in self.job.deployments.iter().filter(|it| ![self.program, good].contains(&it.program)) {
-            let has_instance =
-                self.instances.iter().any(|it| it.instance.program == old.program && !it.task.stop_wanted);
-            ranked.push((called.contains(&old.id), has_instance, old.id, old.program));
+            let instance = self.instances.iter().find(|it| it.instance.program == old.program && !it.task.stop_wanted);
+            let is_called = called.contains(&old.id);
+            if is_called && let Some(seen) = instance {
+                busy += 1;
+                last_woken = last_woken.max(ClusterTime(seen.instance.retired_ms));
+            }
+            ranked.push((is_called, instance.is_some(), old.id, old.program));
         }
         ranked.sort_unstable();
-        let surplus = ranked.into_iter().rev().skip(awake_max - 1);
-        Ok(surplus
-            .filter(|(is_called, has_instance, ..)| !(*is_called && *has_instance))
-            .map(|(.., program)| program)
-            .collect())
+        let mut awake = busy.max(awake_max - 1);
+        let is_any_waiting = ranked.iter().any(|(is_called, has_instance, ..)| *is_called && !has_instance);
+        if is_any_waiting && busy == awake && self.cluster.now >= last_woken + WAKE_INTERVAL {
+            awake += 1;
+        }
+        Ok(ranked.into_iter().rev().skip(awake).map(|(.., program)| program).collect())
     }
 
     /// Whether a retired instance stays, because its deployment has runs or may get some.

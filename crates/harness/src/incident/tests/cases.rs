@@ -408,3 +408,54 @@ fn a_service_that_takes_the_name_of_a_vm_is_not_tied_to_its_disk() {
     it.settle();
     assert_eq!(it.deviation(), None);
 }
+
+#[test]
+fn old_versions_that_stay_busy_do_not_starve_a_further_one() {
+    const INVOKER: u64 = 100;
+    let mut it = World::at(Kind::Deployment, Room::Ample, Moment::Steady);
+    let keep = |it: &mut World, called: Vec<u32>| {
+        let keep = v1::KeepHost { id: INVOKER, protocol: 1, member: 1, called, ..Default::default() };
+        it.cluster.request(Command::KeepHost(keep)).unwrap();
+    };
+    // Returns the number of versions that then have an instance.
+    let pass = |it: &mut World, seconds: u64, are_all_busy: bool| {
+        let until_ms = it.cluster.now_ms + seconds * 1_000;
+        while it.cluster.now_ms < until_ms {
+            let all = it.job().0.deployments.iter().map(|it| it.id).collect();
+            keep(it, if are_all_busy { all } else { Vec::new() });
+            it.tick();
+        }
+        let instances = service::instances(&it.cluster.view().1, NAME).unwrap();
+        let live = instances.iter().filter(|task| !task::is_ending(task)).flat_map(|task| &task.instance);
+        std::collections::BTreeSet::from_iter(live.map(|instance| instance.program)).len()
+    };
+    it.scale(1).unwrap();
+    for number in 1..=10_u128 {
+        pass(&mut it, 1, false);
+        let target = Some(v1::HandlerName { service: "mail".into(), key: String::new(), handler: "send".into() });
+        let call = v1::Invoke { id: number.to_be_bytes().to_vec().into(), target, ..Default::default() };
+        it.cluster.request(Command::Invoke(call)).unwrap();
+        // A call stays on its version once it has done something.
+        let (head, rows) = it.cluster.view();
+        let runs = cairn_state::workflow::list(&head, &rows, &v1::ListRuns::default()).unwrap().runs;
+        drop(rows);
+        let run = runs.into_iter().max_by_key(|run| run.number).unwrap();
+        let kind = Some(v1::operation::Kind::Sleep(v1::operation::Sleep { span_ms: 86_400_000, ..Default::default() }));
+        let operations = vec![v1::Operation { answer: 1, kind, ..Default::default() }];
+        let record = v1::RunRecord {
+            run: Some(v1::RunName { workflow: run.workflow, id: run.id }),
+            fence: run.fence,
+            number: 1,
+            kind: Some(v1::run_record::Kind::Progress(v1::AttemptProgress { operations, ..Default::default() })),
+            ..Default::default()
+        };
+        let records = v1::RecordRuns { host: INVOKER, records: vec![record], ..Default::default() };
+        it.cluster.request(Command::RecordRuns(records)).unwrap();
+        it.put(Quality::Sound, 0);
+        pass(&mut it, 30, false);
+    }
+    assert_eq!((it.job().0.deployments.len(), pass(&mut it, 70, false)), (11, 8));
+    assert_eq!(pass(&mut it, 30, true), 9);
+    assert_eq!(pass(&mut it, 120, true), 11);
+    assert_eq!(pass(&mut it, 30, false), 8);
+}
