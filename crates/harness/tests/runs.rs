@@ -616,6 +616,24 @@ fn runs_that_a_full_host_gives_back_wait_in_order_for_any_host_with_room() {
 }
 
 #[test]
+fn a_moved_run_reaches_its_new_host_only_after_the_old_one_has_dropped_it() {
+    for is_paused in [false, true] {
+        let mut it = Cluster::new(NEWEST);
+        for id in [1, 2] {
+            let serves = json!([{"workflow": "w", "version": id}]);
+            it.send(json!({"keep_host": {"id": id, "protocol": 1, "serves": serves, "gives_back": true}}));
+        }
+        it.start("w/a");
+        if is_paused {
+            it.change("w/a", "pause", json!({}));
+        }
+        let place = |run: Run| (run.version, run.host);
+        assert_eq!(place(it.change("w/a", "resume", json!({"version": 1}))), (1, 2));
+        assert_eq!(place(it.record("w/a", json!({"release": {"lacks_room": true}}))), (1, 1));
+    }
+}
+
+#[test]
 fn a_run_gets_no_withdrawn_version_and_can_leave_one() {
     for format in [9, NEWEST] {
         let mut it = Cluster::new(format);

@@ -394,6 +394,7 @@ impl Query for v1::GetJob {
         let mut reply = v1::GetJobReply { is_held: restore::is_held(head), ..job::get(rows, &self.name)? };
         if !reply.is_held {
             cairn_control::routes::add_reachability(head, rows, &mut reply)?;
+            cairn_control::problems::add_stranded_runs(rows, &mut reply)?;
         }
         crate::service_state::add_to_reply(&mut reply);
         reply.versions.iter_mut().flat_map(|version| &mut version.spec).for_each(|spec| redaction::job(spec, rights));

@@ -1,12 +1,15 @@
 //! A job runs a workflow host and an actor node. Its operator deploys releases that work, that crash before they are
-//! proven, and that are taken back as canaries, while customers start runs and call new actors.
+//! proven, that are taken back as canaries, and that drop the workflow's older versions, while customers start runs and
+//! call new actors.
 
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use cairn_model::ids::Address;
 use cairn_model::io::{BoxError, Launch, RngStream};
-use cairn_model::proto::v1::{JobSpec, ListRuns, RunState, Update};
+use cairn_model::proto::v1::change_run::Change;
+use cairn_model::proto::v1::{self, JobSpec, ListRuns, ResumeRun, RunState, Update};
 use cairn_model::rules::task::is_ended;
 use cairn_sdk::actor::{Actor, ActorError, Context, System};
 use cairn_sdk::client::Client;
@@ -39,8 +42,8 @@ pub(super) struct Shop {
 /// A release, as its command has it.
 #[derive(Clone)]
 struct Release {
-    /// The newest version of the workflow. It has all earlier ones of good releases, too.
-    version: u32,
+    /// The versions of the workflow.
+    versions: RangeInclusive<u32>,
     is_bad: bool,
     misdeeds: Arc<Mutex<Vec<String>>>,
 }
@@ -93,15 +96,16 @@ impl launcher::Process for Instance {
 impl Programs for Shop {
     fn start(&self, launch: &Launch) -> Option<Box<dyn launcher::Process>> {
         let [_, version, kind] = &launch.command[..] else { return None };
-        let release =
-            Release { version: version.parse().ok()?, is_bad: kind != "good", misdeeds: self.misdeeds.clone() };
+        let newest = version.parse().ok()?;
+        let versions = if kind == "narrow" { newest..=newest } else { 1..=newest };
+        let release = Release { versions, is_bad: !is_good(kind), misdeeds: self.misdeeds.clone() };
         let (crashes, task, name) = (kind == "crashes", launch.task.0, format!("shop{}", launch.token));
         let ((stop, stopping), exit_code) = (oneshot::channel(), Arc::new(OnceLock::new()));
         let stopped = stopping.map(drop).shared();
         let (world, exited) = (self.world.lock().unwrap().clone()?, exit_code.clone());
         let process = Process::start(&world, &self.endpoints, move |io, client, address| async move {
             let mut host = Host::new(io.clone(), client.clone()).in_task(task).until(stopped.clone());
-            for version in 1..=release.version {
+            for version in release.versions.clone() {
                 let release = release.clone();
                 host = host.workflow(ORDERS, version, move |run, (): ()| order(run, release.clone()));
             }
@@ -137,6 +141,10 @@ impl Shop {
     }
 }
 
+fn is_good(kind: &str) -> bool {
+    matches!(kind, "good" | "narrow")
+}
+
 fn spec(version: u32, kind: &str, count: u32) -> JobSpec {
     let mut spec = specs::service(JOB, &format!("shop {version} {kind}"), count);
     let (service, task, _) = specs::parts(&mut spec);
@@ -160,6 +168,33 @@ async fn settle(client: &Client) -> Result<(), BoxError> {
     }
 }
 
+async fn live_runs(client: &Client) -> Result<Vec<v1::Run>, BoxError> {
+    Ok(list(client, ListRuns { state: RunState::Running.into(), ..ListRuns::default() }).await?)
+}
+
+/// Replays a run on another version. That is refused if the run has ended, or if the version has no host yet.
+async fn try_to_move(client: &Client, run: &v1::Run, version: u32) {
+    let resume = Change::Resume(ResumeRun { version: Some(version), ..ResumeRun::default() });
+    drop(client.change_run(ORDERS, &run.id, resume).await);
+}
+
+/// After a release without the older versions: the job must warn of their runs, and the warning's remedy must work.
+async fn rescue(client: &Client, version: u32) -> Result<(), BoxError> {
+    let patience = Patience::begin(Duration::from_secs(60));
+    loop {
+        let mut left = live_runs(client).await?;
+        left.retain(|run| run.version < version && run.fence > 0);
+        let Some(first) = left.first() else { return Ok(()) };
+        let remedy = format!("--to-version {version}");
+        if client.get_job(JOB).await?.warnings.iter().any(|text| text.ends_with(&remedy)) {
+            for run in &left {
+                try_to_move(client, run, version).await;
+            }
+        }
+        patience.pause(&format!("a deploy has stranded a run, without a warning that helps: {first:?}")).await?;
+    }
+}
+
 async fn shop_forever(system: System, client: Client) {
     for id in 0..u64::MAX {
         drop(client.workflow(ORDERS).start(&id.to_string(), &()).await);
@@ -177,16 +212,27 @@ pub(super) async fn run(stage: &Stage, shop: &Shop, rng: &mut RngStream) -> Resu
         let system = System::builder("customers").listen(address).start(io, client.clone()).await;
         shop_forever(system.expect("the cluster answers"), client).await;
     });
+    let mut good = "good";
     for _ in 0..2 {
-        let kind = *rng.pick(&["good", "crashes", "canary"]);
+        let kind = *rng.pick(&["good", "narrow", "crashes", "canary"]);
         client.put_job(spec(version + 1, kind, count), None).await?;
-        if kind == "good" {
-            version += 1;
+        if is_good(kind) {
+            (version, good) = (version + 1, kind);
+            // The operator moves some runs while their hosts are being replaced.
+            for _ in 0..rng.range(0, 30) {
+                sleep(Duration::from_secs(1)).await;
+                if let Some(run) = live_runs(client).await?.first() {
+                    try_to_move(client, run, version).await;
+                }
+            }
         } else if kind == "canary" {
             sleep(Duration::from_millis(rng.range(2_000, MIN_HEALTHY_MS - 2_000))).await;
-            client.put_job(spec(version, "good", count), None).await?;
+            client.put_job(spec(version, good, count), None).await?;
         }
         settle(client).await?;
+        if kind == "narrow" {
+            rescue(client, version).await?;
+        }
     }
     drop(customers);
     if let Some(what) = shop.misdeeds.lock().unwrap().first() {
@@ -194,7 +240,7 @@ pub(super) async fn run(stage: &Stage, shop: &Shop, rng: &mut RngStream) -> Resu
     }
     let patience = Patience::begin(Duration::from_secs(60));
     loop {
-        let live = list(client, ListRuns { state: RunState::Running.into(), ..ListRuns::default() }).await?;
+        let live = live_runs(client).await?;
         let Some(run) = live.first() else { return Ok(()) };
         patience.pause(&format!("after its deploys, a job's runs do not end: {run:?}")).await?;
     }

@@ -24,6 +24,7 @@ use cairn_model::time::ClusterTime;
 use cairn_state::table::View;
 
 pub use self::jobs::keeps_failing;
+pub use self::runs::add_stranded_runs;
 
 /// How long a failed run and a rollback stay in the list. No later success clears them.
 const RECENT: Duration = Duration::from_secs(3_600);

@@ -1,23 +1,25 @@
 //! Runs that are stuck, cannot go on, or have failed: one problem for each workflow and kind, with an example.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::problems::{Kind, Problem, Scope, Subject};
-use cairn_model::proto::v1::{GetRun, Head, Run};
+use cairn_model::proto::v1::{GetJobReply, GetRun, Head, Run};
 use cairn_model::time::ClusterTime;
 use cairn_state::calendar;
 use cairn_state::schema::WORKFLOWS;
 use cairn_state::table::View;
-use cairn_state::workflow::dispatch::{self, Backlog};
+use cairn_state::workflow::dispatch::{self, Backlog, Stranded};
 use cairn_state::workflow::{self, Indexed};
 
 use super::{Findings, RECENT};
 
 /// How long a run may wait for room before that is a problem.
 const QUEUE_PATIENCE: Duration = Duration::from_secs(60);
+/// The versions without hosts that a job's description names.
+const STRANDED_WARNINGS_MAX: usize = 8;
 
 pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut Findings) -> Result<(), Fault> {
     WORKFLOWS.all().each(rows, |row| {
@@ -46,14 +48,7 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
         add(findings, Kind::RunsStuck, (count, &run), "is stuck", &run.trouble);
     }
     for Backlog { first, count, .. } in hostless.values() {
-        let mut cause = why_unassigned(first)?;
-        if let Some(newest) = workflow::newest_served(rows, &first.workflow)?.filter(|it| *it != first.version) {
-            let Run { workflow, version, .. } = first;
-            cause += &format!(
-                "; start one, or replay the runs on other code: \
-                 cairn workflow retry --all {workflow} --version {version} --to-version {newest}"
-            );
-        }
+        let cause = why_unassigned(first)? + &remedy_without_host(rows, first)?;
         add(findings, Kind::RunsWithoutHost, (*count, first), "waits for a host", &cause);
     }
     for Backlog { first, count, age, .. } in waiting.values().filter(|it| it.age >= QUEUE_PATIENCE) {
@@ -74,6 +69,33 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
         add(findings, Kind::RunsFailed, (count, &run), "has failed in the last hour", &end.error);
     }
     Ok(())
+}
+
+/// Adds a warning to a job's description if its deploy has left runs without a host.
+pub fn add_stranded_runs(rows: &View, reply: &mut GetJobReply) -> Result<(), Fault> {
+    let Some(job) = reply.job.as_ref().filter(|job| !job.stopped) else { return Ok(()) };
+    let Stranded { examples, may_grow } = dispatch::stranded(rows, &job.name)?;
+    reply.is_probing |= may_grow;
+    let mut warnings = BTreeSet::new();
+    for run in examples.iter().take(STRANDED_WARNINGS_MAX) {
+        let (Run { workflow, version, .. }, remedy) = (run, remedy_without_host(rows, run)?);
+        warnings.insert(format!(
+            "Runs of version {version} of {workflow} wait, because no host serves that version{remedy}"
+        ));
+    }
+    reply.warnings.extend(warnings);
+    Ok(())
+}
+
+/// What to do about a run without a host, after a semicolon. It is empty if no other version has a host.
+fn remedy_without_host(rows: &View, Run { workflow, version, .. }: &Run) -> Result<String, Fault> {
+    let Some(newest) = workflow::newest_served(rows, workflow)?.filter(|it| it != version) else {
+        return Ok(String::new());
+    };
+    Ok(format!(
+        "; start one, or replay the runs on other code: \
+         cairn workflow retry --all {workflow} --version {version} --to-version {newest}"
+    ))
 }
 
 fn add(findings: &mut Findings, kind: Kind, (count, example): (u64, &Run), what: &str, cause: &str) {

@@ -85,7 +85,11 @@ pub(crate) fn host(it: &Source<'_, '_>) -> KeepHost {
     match id {
         1 => KeepHost { serves: vec![served("w", 1), served("o", 1)], objects: vec![service(it, "o")], ..common },
         2 => KeepHost { member: 1, protocol: 1, ..common },
-        _ => KeepHost { serves: vec![served(it.pick(&["w", "w", "w", "flow"]), it.pick(&[1, 2]))], ..common },
+        _ => KeepHost {
+            serves: vec![served(it.pick(&["w", "w", "w", "flow"]), it.pick(&[1, 2]))],
+            gives_back: it.pick(&[true, false]),
+            ..common
+        },
     }
 }
 

@@ -34,6 +34,7 @@ use tokio::sync::Notify;
 use super::demand::{self, Demand};
 use super::drive::{Inbox, drive};
 use super::gate::{Gate, Limits};
+use super::records::Record;
 use super::suspects::Suspects;
 use super::turns::Handler;
 use crate::client::{Client, ClientError};
@@ -186,6 +187,7 @@ async fn register(options: &Options, id: u64, survived: u64) -> Result<Session, 
         task: options.task,
         objects: options.objects.clone(),
         has_large_limits: true,
+        gives_back: true,
         ..KeepHost::default()
     };
     let repeats = Repeats::new();
@@ -520,7 +522,13 @@ impl Session {
                 None => Some(news),
             };
             let Some((run, news)) = unread.and_then(|news| Some((news.run.clone()?, news))) else { continue };
-            let Some(handler) = handlers.get(&(run.workflow.clone(), run.version)).cloned() else { continue };
+            let Some(handler) = handlers.get(&(run.workflow.clone(), run.version)).cloned() else {
+                // An operator has moved the run to another version. Dropping its task ends its steps.
+                active.remove(&number);
+                let release = Record::of_run(Said::Release(Release { lacks_room: true }));
+                self.send(number, vec![release.numbered(&run, 1)]);
+                continue;
+            };
             let is_kept = self.demand().on_arrived(&run.workflow);
             let inbox = Arc::new(Inbox::default());
             inbox.push(news);

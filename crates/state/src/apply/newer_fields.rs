@@ -146,7 +146,7 @@ fn drop_format_10(command: &mut v1::Command) {
             steps.flat_map(|step| &mut step.options).for_each(of_options);
         }
         Some(v1::command::Kind::RevertJob(revert)) => revert.deploy.clear(),
-        Some(v1::command::Kind::KeepHost(keep)) => (keep.task, keep.called) = Default::default(),
+        Some(v1::command::Kind::KeepHost(keep)) => (keep.task, keep.called, keep.gives_back) = Default::default(),
         Some(v1::command::Kind::ChangeRun(v1::ChangeRun {
             change: Some(v1::change_run::Change::Resume(it)), ..
         })) => {

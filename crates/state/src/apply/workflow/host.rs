@@ -221,6 +221,7 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
         member,
         namespace,
         has_large_limits: keep.has_large_limits,
+        gives_back: keep.gives_back,
         ..RunHost::default()
     };
     set_listed(apply, &host, true)?;

@@ -1,7 +1,7 @@
 //! An operator pauses a run, resumes it, or moves it to another deployment or version. A paused run is a stuck one with a mark.
 
 use cairn_model::error::{Fault, Reject};
-use cairn_model::proto::v1::{ChangeRun, ChangeRunReply, Run, RunHost, RunState};
+use cairn_model::proto::v1::{ChangeRun, ChangeRunReply, Run, RunState};
 use cairn_model::rules::workflow::is_ended;
 
 use super::change::Answer;
@@ -86,8 +86,10 @@ pub(crate) fn move_to_version<'a>(
     let Some(run) = rows::workflow::find(&apply.rows, workflow, id)? else {
         return Ok(Err(missing(workflow, id).into()));
     };
-    let serves = |host: RunHost| host.serves.iter().any(|it| it.workflow == *workflow && it.version == version);
-    let keeps_host = rows::workflow::host::find(&apply.rows, run.host)?.is_some_and(serves);
+    // A host that lacks the version passes the run on after it has dropped the steps, so that none runs on two hosts.
+    let current = rows::workflow::host::find(&apply.rows, run.host)?.unwrap_or_default();
+    let serves = current.serves.iter().any(|it| it.workflow == *workflow && it.version == version);
+    let keeps_host = serves || current.gives_back;
     let is_moved = run.version != version;
     if rows::workflow::object::is_deployed(&run) {
         return Ok(Err(RefusalDetail::MoveOfDeployedCall { workflow, id }.into()));
@@ -99,7 +101,7 @@ pub(crate) fn move_to_version<'a>(
         if rows::workflow::dispatch::is_unversioned(&run) || run.is_queued && run.fence == 0 {
             return Ok(Err(RefusalDetail::MoveBeforeStart { workflow, id }.into()));
         }
-        // A host does not hear that a run has left it, and would go on with the step.
+        // A released host does not hear that a run has left it, and would go on with the step.
         if run.host > 0 && !keeps_host && !run.idle && run.state() == RunState::Running {
             return Ok(Err(RefusalDetail::MoveInStep { workflow, id }.into()));
         }

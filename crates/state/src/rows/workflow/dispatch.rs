@@ -4,17 +4,20 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cairn_model::error::Fault;
+use cairn_model::ids::TaskId;
 use cairn_model::limits::{HOST_RENEWAL, SUSPICION_SILENCE};
 use cairn_model::proto::v1::{Head, HostRoom, Run};
 use cairn_model::rules::format;
+use cairn_model::rules::task::is_ended;
 use cairn_model::rules::workflow::PROTOCOL;
 use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 
 use super::{host, object, served_by};
-use crate::rows::calendar;
+use crate::rows::{calendar, task};
 use crate::schema::{
-    DUE_RUNS, DueKey, HOST_ROOMS, Queue, RUN_HOSTS, RUNS, RoomKey, RunKey, SERVING_HOSTS, ServedKey, WorkflowVersion,
+    DUE_RUNS, DueKey, HOST_ROOMS, Queue, RUN_HOSTS, RUNS, RUNS_HOSTED, RoomKey, RunKey, SERVING_HOSTS, ServedKey,
+    WorkflowVersion,
 };
 use crate::storage::Range;
 
@@ -188,6 +191,49 @@ pub fn backlogs(head: &Head, rows: &impl Read, now: ClusterTime) -> Result<Vec<B
         let age = Duration::from_millis(now_ms.saturating_sub(first.due_since_ms));
         let has_hosts = has_hosts(rows, &first)?;
         found.push(Backlog { first, count: queue.count(rows, usize::MAX)? as u64, age, has_hosts });
+    }
+    Ok(found)
+}
+
+/// The runs that a job's deploy has left without a host.
+#[derive(Default)]
+pub struct Stranded {
+    /// One run for each version that no host serves, of the workflows that the job's hosts serve.
+    pub examples: Vec<Run>,
+    /// A host that is about to stop may leave more.
+    pub may_grow: bool,
+}
+
+/// Looks for the runs that a job's deploy has left without a host.
+///
+/// # Errors
+/// The database failed.
+pub fn stranded(rows: &impl Read, job: &str) -> Result<Stranded, Fault> {
+    let mut found = Stranded::default();
+    let (mut staying, mut leaving) = (Vec::new(), Vec::new());
+    for host in RUN_HOSTS.all().values(rows)?.into_iter().filter(|host| host.job == job) {
+        let task = task::find(rows, TaskId(host.task))?.filter(|task| !task.stop_wanted && !is_ended(task));
+        if task.and_then(|task| task.instance).is_some_and(|instance| instance.retired_ms == 0) {
+            staying.extend(host.serves);
+        } else {
+            leaving.push(host);
+        }
+    }
+    if staying.is_empty() {
+        return Ok(found);
+    }
+    for host in leaving {
+        // A host that is stopping lists no versions.
+        let is_covered = !host.serves.is_empty() && host.serves.iter().all(|it| staying.contains(it));
+        found.may_grow |= !is_covered && RUNS_HOSTED.under(host.id).first(rows)?.is_some();
+    }
+    for queue in queues(rows)? {
+        let Some(first) = first_of(rows, &queue)? else { continue };
+        let is_replaced = staying.iter().any(|it| it.workflow == first.workflow)
+            && !staying.iter().any(|it| it.workflow == first.workflow && it.version == first.version);
+        if is_replaced && !object::is_deployed(&first) && !is_unversioned(&first) && !has_hosts(rows, &first)? {
+            found.examples.push(first);
+        }
     }
     Ok(found)
 }
