@@ -32,6 +32,26 @@ fn lines(pipe: impl Read + Send + 'static) -> impl FnMut() -> String {
 }
 
 #[test]
+fn no_table_or_message_has_a_terminals_commands() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap"]);
+    let hostile = "fix\r\x1b[1A\u{9b}2K";
+    assert!(node.kv(&["put", hostile, hostile]).status.success());
+    let file = dir.path().join("web.toml");
+    std::fs::write(&file, "name = 'web'\nrun = 'always'\ncount = 0\ncommand = ['true']").unwrap();
+    let cairn = |words: &[&str]| run(&[words, &["--endpoints", &node.address]].concat());
+    assert!(cairn(&["job", "run", file.to_str().unwrap(), "--note", hostile]).status.success());
+    for words in [&["kv", "list"][..], &["deploy", "list"], &["deploy", "list", "-o", "json"], &["job", "run", hostile]]
+    {
+        let output = cairn(words);
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        assert!(printed.contains(r"fix\r\u001b[1A\u009b2K"), "{words:?}: {printed:?}");
+        assert!(!printed.contains(['\r', '\x1b', '\u{9b}']), "{words:?}: {printed:?}");
+    }
+    assert_eq!(text(&node.kv(&["get", hostile]).stdout), format!("{hostile}\n"), "a script gets the value itself");
+}
+
+#[test]
 fn bytes_that_are_no_text_come_back_as_they_were() {
     let dir = tempfile::tempdir().unwrap();
     let node = Running::member(dir.path(), "n1", "127.0.0.1:0", &["--bootstrap"]);

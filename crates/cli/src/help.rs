@@ -3,6 +3,7 @@
 
 use std::ffi::OsString;
 
+use cairn_model::terminal;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command};
 
@@ -117,7 +118,10 @@ fn main_options(command: &Command, examples: &str) -> Vec<clap::Id> {
 
 /// Prints what clap has returned in place of the arguments: the help, the version or an error. Returns the exit status.
 pub fn print(error: &clap::Error) -> i32 {
-    if !is_help(error) {
+    if !is_help(error) && std::env::args_os().any(|word| word.to_string_lossy().contains(terminal::is_command)) {
+        // The error may quote that argument, and clap would print it as it is.
+        tell!("{}", error.to_string().trim_end());
+    } else if !is_help(error) {
         let _ = error.print();
     } else if error.use_stderr() {
         tell!("{}", text(error).trim_end());

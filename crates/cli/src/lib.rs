@@ -9,10 +9,10 @@
 //!
 //! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
 
-/// Prints a line to standard output.
+/// Prints a line to standard output, with a terminal's commands escaped.
 macro_rules! say {
     ($($arguments:tt)*) => {
-        $crate::output::print(format!("{}\n", format_args!($($arguments)*)).as_bytes())
+        $crate::output::print(cairn_model::terminal::escape(&format!("{}\n", format_args!($($arguments)*))).as_bytes())
     };
 }
 

@@ -8,6 +8,8 @@ use cairn_model::error::NOTICE;
 use cairn_model::limits::LOG_LINES_BYTES_KEPT;
 use cairn_sys::terminal::stderr::Stderr;
 use tracing::level_filters::LevelFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
@@ -48,11 +50,22 @@ pub fn start_logging() {
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let log = Registry::default()
         .with(filter)
-        .with(fmt::layer().with_writer(|| Stderr).with_ansi(colours))
-        .with(fmt::layer().with_writer(|| Recent).with_ansi(false));
+        .with(fmt::layer().fmt_fields(EscapedFields).with_writer(|| Stderr).with_ansi(colours))
+        .with(fmt::layer().fmt_fields(EscapedFields).with_writer(|| Recent).with_ansi(false));
     // This fails only if a subscriber is already installed, which then stays in use.
     if log.try_init().is_ok() {
         let _ = LEVEL.set(handle);
+    }
+}
+
+/// Formats the fields of a line as usual, and escapes a terminal's commands in them.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&cairn_model::terminal::escape(&text))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Output formats: tables, JSON documents and rows for scripts.
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::sync::OnceLock;
 
 use base64::Engine as _;
@@ -31,6 +31,15 @@ pub fn print(bytes: &[u8]) {
     if let Err(error) = out.write_all(bytes).and_then(|()| out.flush()) {
         // Keep the first error, which is the most informative.
         let _ = UNPRINTED.set(error);
+    }
+}
+
+/// Prints a value that a script may read, and a newline. Only a terminal gets it escaped.
+pub(crate) fn value(bytes: &[u8]) {
+    if std::io::stdout().is_terminal() {
+        say!("{}", printable(bytes));
+    } else {
+        print(&[bytes, b"\n"].concat());
     }
 }
 
@@ -131,7 +140,7 @@ pub fn simple(row: &[impl AsRef<[u8]>]) {
         Ok(text) => text.replace('\\', r"\\").replace('\t', r"\t").replace('\n', r"\n"),
         Err(_) => cell.as_ref().escape_ascii().to_string(),
     };
-    say!("{}", row.iter().map(|one| cell(one)).collect::<Vec<_>>().join("\t"));
+    value(row.iter().map(|one| cell(one)).collect::<Vec<_>>().join("\t").as_bytes());
 }
 
 /// The result of a command that has nothing more to report.

@@ -55,7 +55,7 @@ macro_rules! warning {
     ($progress:expr, $($arguments:tt)*) => { $progress.report($crate::progress::Level::Warning, format!($($arguments)*)) };
 }
 
-/// Escapes newlines and tabs, which would break the layout.
+/// Escapes newlines, tabs and a terminal's commands, which would break the layout.
 pub fn one_line(text: &str) -> String {
-    text.replace('\n', r"\n").replace('\t', r"\t")
+    cairn_model::terminal::escape(text).replace('\n', r"\n").replace('\t', r"\t")
 }

@@ -29,6 +29,7 @@ pub mod proto;
 pub mod rules;
 pub mod spans;
 pub mod table;
+pub mod terminal;
 pub mod time;
 pub mod transfer;
 #[doc(hidden)]

@@ -265,7 +265,8 @@ impl Config {
                 output::json(&document);
             } else {
                 let text = serde_saphyr::to_string(&document).map_err(|error| error.to_string());
-                output::print(text.context(|| "write YAML".into())?.as_bytes());
+                let text = text.context(|| "write YAML".into())?;
+                output::value(text.strip_suffix('\n').unwrap_or(&text).as_bytes());
             }
             return Ok(());
         };

@@ -28,7 +28,10 @@ pub(super) async fn export(connection: &Connection, name: &str, version: Option<
     match connection.output {
         // A `serde_json::Value` would sort the steps and templates, and so make another version.
         Output::Json => say!("{}", serde_json::to_string_pretty(&file::export(&spec)).expect("a table becomes JSON")),
-        Output::Table | Output::Simple => output::print(file::export(&spec).to_string().as_bytes()),
+        Output::Table | Output::Simple => {
+            let text = file::export(&spec).to_string();
+            output::value(text.strip_suffix('\n').unwrap_or(&text).as_bytes());
+        }
     }
     Ok(())
 }

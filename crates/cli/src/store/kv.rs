@@ -266,7 +266,7 @@ impl Kv {
                 match (client.range(range).await?.kvs.first(), connection.output) {
                     (Some(row), Output::Json) => output::json(&KeyView::new(row)),
                     (Some(row), Output::Simple) => output::simple(&[&row.value]),
-                    (Some(row), Output::Table) => output::print(&[&row.value[..], b"\n"].concat()),
+                    (Some(row), Output::Table) => output::value(&row.value),
                     (None, _) => return Err(missing(key)),
                 }
             }

@@ -301,7 +301,7 @@ impl WorkflowCommand {
                     let why = if run.state() == RunState::Cancelled { "was cancelled" } else { &end.error };
                     return Err(Failure::Refused(format!("{workflow}/{id}: {why}")));
                 }
-                say!("{}", String::from_utf8_lossy(&end.value));
+                output::value(String::from_utf8_lossy(&end.value).as_bytes());
             }
             Self::List { workflow, stuck, filter } => {
                 let (workflow, state) = (workflow.as_deref().unwrap_or_default(), stuck.then_some(RunState::Stuck));

@@ -242,7 +242,7 @@ fn result(output: Output, id: &str, outcome: CallOutcome) -> Result<(), Failure>
     match outcome.value.unwrap_or_default() {
         value if output == Output::Json => output::json(&ValueView::new(&value)),
         value if value.is_empty() => {}
-        value => say!("{}", output::printable(&value)),
+        value => output::value(output::printable(&value).as_bytes()),
     }
     Ok(())
 }

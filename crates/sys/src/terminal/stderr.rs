@@ -37,7 +37,7 @@ impl Write for Stderr {
     }
 }
 
-/// Writes a line.
+/// Writes a line, with a terminal's commands escaped.
 pub fn tell(line: Arguments<'_>) {
-    let _ = Stderr.write_all(format!("{line}\n").as_bytes());
+    let _ = Stderr.write_all(cairn_model::terminal::escape(&format!("{line}\n")).as_bytes());
 }

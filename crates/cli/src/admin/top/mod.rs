@@ -118,7 +118,7 @@ impl Screen {
             lines[1] = (layout::RED, layout::plain(&format!("Out of date: {error}")));
         }
         let styled = lines.iter().take(rows).map(|(style, line)| {
-            format!("\x1b[K\x1b[{style}m{}\x1b[m", line.chars().take(columns).collect::<String>())
+            format!("\x1b[K\x1b[{style}m{}\x1b[m", output::one_line(line).chars().take(columns).collect::<String>())
         });
         let below = if lines.len() < rows { "\r\n\x1b[J" } else { "" };
         output::print(format!("\x1b[H{}{below}", styled.collect::<Vec<_>>().join("\r\n")).as_bytes());
