@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use cairn_model::ids::TaskId;
-use cairn_model::io::{BoxError, RngStream};
+use cairn_model::io::{BoxError, Io, RngStream};
 use cairn_model::proto::v1::{
-    JobSpec, RestoreHold, Service, TaskOptions, TaskSpec, VolumeOrder, WorkerStatus, volume_order,
+    ExecStart, JobSpec, RestoreHold, Service, TaskOptions, TaskSpec, VolumeOrder, WorkerStatus, volume_order,
 };
 use cairn_model::rules::{publish, task};
 use cairn_node::{NodeBuilder, Origin, Role};
@@ -53,6 +53,7 @@ fn start(world: &Arc<World>, has_faults: bool) -> (Vec<Arc<Host>>, madsim::task:
         has_faults,
         rng: world.rng.stream("restore"),
         world: world.clone(),
+        io,
         ledger,
         old,
         new,
@@ -74,6 +75,7 @@ struct Drill {
     has_faults: bool,
     rng: RngStream,
     world: Arc<World>,
+    io: Io,
     ledger: Arc<Ledger>,
     old: Arc<Host>,
     new: Arc<Host>,
@@ -139,6 +141,9 @@ impl Drill {
     async fn run(&mut self) -> Result<(), BoxError> {
         let export = self.open().await?;
         let backup = super::backup::save(&self.before).await?;
+        if self.rng.chance(300) {
+            self.try_copy(&backup).await?;
+        }
         self.work_on().await?;
         let started = |name: &str| self.ledger.bank().last_start(name).map(|start| (start.label, start.volume));
         let (db, late) = (started("db/0"), started("late/0").unwrap_or_default());
@@ -226,6 +231,24 @@ impl Drill {
             ..TaskSpec::default()
         };
         Ok(TaskId(self.before.submit_task(export).await?.id))
+    }
+
+    /// Restores a copy beside the running cluster. Nothing that an operator asks of the copy may reach a live worker.
+    async fn try_copy(&mut self, backup: &[u8]) -> Result<(), BoxError> {
+        let copy = self.world.host_with(self.ledger.clone());
+        cairn_node::restore_with(&copy.boot().0, backup, &copy.address(0), 0, self.rng.chance(500))?;
+        boot(&copy, Role::Server, Origin::Existing);
+        let client = Client::new(self.io.clone(), &[copy.address(0)], PATIENCE);
+        let instances = client.get_job("web").await?.instances;
+        let client = client.with_timeout(Duration::from_secs(4));
+        for instance in &instances {
+            let Some(attempt) = instance.attempts.last() else { continue };
+            let start =
+                ExecStart { task: instance.id, token: attempt.token, command: vec!["rm".into()], ..Default::default() };
+            self.expect(client.exec(start).await.is_err(), "a copy has run a command in the live cluster");
+        }
+        copy.down(Down::Kill);
+        Ok(())
     }
 
     /// What the backup does not know.

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use tonic::Status;
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tower::ServiceExt as _;
 
 use crate::ids::{ClusterId, NodeId};
-use crate::io::ChannelError;
+use crate::io::{Channel, ChannelError};
 
 /// The metadata key for a call's cluster id.
 pub const CLUSTER: &str = "cairn-cluster";
@@ -62,6 +63,29 @@ pub fn name(cluster: ClusterId, to: Option<NodeId>, metadata: &mut MetadataMap) 
     if let Some(to) = to {
         metadata.insert(TO, to.0.into());
     }
+}
+
+/// A channel whose calls name their cluster. A restored copy has the tokens and the addresses of its original, so only
+/// this tells their nodes apart.
+pub fn within(cluster: ClusterId, channel: Channel) -> Channel {
+    Channel::new(channel.map_request(move |mut request: http::Request<_>| {
+        request.headers_mut().insert(CLUSTER, cluster.0.into());
+        request
+    }))
+}
+
+/// Refuses a call that names another cluster. `named` is its [`CLUSTER`], which released nodes and most clients leave out.
+///
+/// # Errors
+/// The call is not for this cluster.
+pub fn check_cluster(own: ClusterId, named: Option<&[u8]>) -> Result<(), Status> {
+    let Some(named) = named else { return Ok(()) };
+    if str::from_utf8(named).is_ok_and(|id| id.parse() == Ok(own.0)) {
+        return Ok(());
+    }
+    let mut status = Status::unavailable(format!("not done: this node belongs to another cluster, {}", own.hex()));
+    status.metadata_mut().insert(OUTCOME, MetadataValue::from_static("not-done"));
+    Err(status)
 }
 
 #[cfg(test)]

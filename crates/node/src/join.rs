@@ -348,7 +348,7 @@ async fn move_to(server: &Arc<Server>, request: &MoveRequest, seeds: &[Address])
     let mut last = Status::unavailable("no leader is known");
     let mut asked = BTreeSet::new();
     for target in leader.iter().chain(seeds).chain(&others).filter(|target| asked.insert((*target).clone())) {
-        let mut client = ClusterClient::new(server.io.network.connect(target));
+        let mut client = ClusterClient::new(server.connect(target));
         match server.io.clock.timeout(REQUEST_TIMEOUT, client.r#move(request.clone())).await {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(status)) => last = status,

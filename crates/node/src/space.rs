@@ -122,7 +122,7 @@ async fn hand_over(server: &Server) {
         let Some(address) = found.ok().flatten().and_then(|member| member.address.parse().ok()) else { continue };
         let mut request = Request::new(StatusRequest { servers_only: true });
         request.metadata_mut().insert(FORWARDED, "1".parse().expect("plain text"));
-        let mut client = ClusterClient::new(server.io.network.connect(&address));
+        let mut client = ClusterClient::new(server.connect(&address));
         let answer = clock.timeout(SPACE_PERIOD, client.status(request)).await;
         let has_room =
             matches!(answer, Ok(Ok(own)) if own.get_ref().id == id.0 && own.get_ref().short_of_space.is_none());

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_model::error::{AuthReject, Reject};
+use cairn_model::headers;
 use cairn_model::ids::{Address, NodeId};
 use cairn_model::io::certificates::Certificates;
 use cairn_model::io::{CREDENTIAL_INVALID, Channel, bearer, presenting};
@@ -118,6 +119,7 @@ impl Server {
         } else {
             self.io.network.connect(&address)
         };
+        let channel = headers::within(self.identity.cluster, channel);
         let token = || bearer(&credential::of_worker(&head, &member)?.incoming);
         Ok(Some((address, if member.credential == 0 { channel } else { presenting(channel, token()) })))
     }

@@ -305,7 +305,12 @@ impl Server {
     /// A channel to another member; all calls to one address share it.
     pub fn channel(&self, address: &Address) -> Channel {
         let mut channels = self.channels.lock().expect("no code panics while it holds the channels");
-        channels.entry(address.clone()).or_insert_with(|| self.io.network.connect(address)).clone()
+        channels.entry(address.clone()).or_insert_with(|| self.connect(address)).clone()
+    }
+
+    /// A new channel to another member of this cluster.
+    pub fn connect(&self, address: &Address) -> Channel {
+        cairn_model::headers::within(self.identity.cluster, self.io.network.connect(address))
     }
 
     /// A member's address in this member's state.

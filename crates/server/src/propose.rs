@@ -168,8 +168,7 @@ impl Server {
                 // Renewals have a connection of their own, so that they do not wait behind large commands and blobs.
                 let is_urgent = is_urgent(command, &permit);
                 let forwarder = if is_urgent { &self.urgent_forwarder } else { &self.forwarder };
-                let connect =
-                    |address| if is_urgent { self.io.network.connect(&address) } else { self.channel(&address) };
+                let connect = |address| if is_urgent { self.connect(&address) } else { self.channel(&address) };
                 let channel = || Ok(self.address_of(leader)?.map(connect));
                 let shares_call =
                     (traits.has_short_reply && !first && permit.lane != Lane::Costly).then_some(permit.lane);

@@ -81,6 +81,7 @@ impl ActorsService {
         }
         let address = node.record.address.parse().map_err(|error| format!("the node's address: {error}"))?;
         let channel = self.server.io.network.connect_pinned(&address, &node.record.certificate);
+        let channel = cairn_model::headers::within(self.server.identity.cluster, channel);
         channels.insert(node.name.clone(), (node.incarnation, channel.clone()));
         Ok(channel)
     }

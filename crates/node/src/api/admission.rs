@@ -20,8 +20,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 use cairn_model::error::AuthReject;
 use cairn_model::error_text::NO_MAJORITY;
-use cairn_model::headers::CLUSTER;
-use cairn_model::headers::REQUIRES_LEADER;
+use cairn_model::headers::{self, CLUSTER, REQUIRES_LEADER};
+use cairn_model::ids::ClusterId;
 use cairn_model::io::FORWARDED;
 use cairn_model::io::{
     CREDENTIAL_INVALID, ClientName, HEALTH, LIVEZ, LOG_IN, READYZ, STATUS, Shown, TOKEN_NEEDED, USER_TOKEN, VERSION,
@@ -158,10 +158,20 @@ pub(super) async fn admit(server: &Server, parts: &Parts) -> Result<Caller, Stat
         }
     }
     let caller = admitted(server, parts).await?;
+    check_cluster(server.identity.cluster, parts)?;
     if requires_leader(parts) && is_etcds(parts.uri.path()) && server.raft.status().leader.is_none() {
         return Err(no_leader());
     }
     Ok(caller)
+}
+
+/// Refuses the calls of another cluster's nodes, except those by which they find that out. Raft has its own answer.
+fn check_cluster(own: ClusterId, parts: &Parts) -> Result<(), Status> {
+    let path = parts.uri.path();
+    if path == STATUS || path.starts_with(PEER) || need(path) == Need::Nothing {
+        return Ok(());
+    }
+    headers::check_cluster(own, parts.headers.get(CLUSTER).map(HeaderValue::as_bytes))
 }
 
 /// Whether a call is a client's, and neither a member's nor a health check.
@@ -200,7 +210,7 @@ pub(crate) async fn admit_members(State(worker): State<WorkerService>, request: 
         _ if !is_member(&parts) => Err(Status::unauthenticated(TOKEN_NEEDED)),
         _ => refuse_pages(&parts).and_then(|()| check_host(&parts, || Ok(Some(worker.remote.address().clone())))),
     };
-    match admitted {
+    match admitted.and_then(|()| check_cluster(worker.remote.identity.cluster, &parts)) {
         Ok(()) => next.run(Request::from_parts(parts, body)).await,
         Err(status) => refused(&*worker.clock, &parts.headers, body, status).await,
     }

@@ -142,7 +142,7 @@ impl FilesService {
             return Ok(Ok(()));
         }
         let ask = |address| {
-            let (mut client, request) = (FilesClient::new(io.network.connect(address)), request.clone());
+            let (mut client, request) = (FilesClient::new(self.0.connect(address)), request.clone());
             let find = async move {
                 let mut tries = 1;
                 loop {
@@ -210,7 +210,7 @@ impl FilesService {
     pub(super) async fn check_removal(&self, member: &Member) -> Result<(), Status> {
         let (io, Ok(address)) = (&self.0.io, member.address.parse()) else { return Ok(()) };
         for Needed { file, user, .. } in self.lacking().await? {
-            let mut client = FilesClient::new(io.network.connect(&address));
+            let mut client = FilesClient::new(self.0.connect(&address));
             let asked = client.find(as_member(FindFile { hash: file.hash, fetch: None }));
             // A dead server has nothing to give.
             let Ok(Ok(reply)) = io.clock.timeout(REQUEST_TIMEOUT / 5, asked).await else { break };

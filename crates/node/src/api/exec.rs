@@ -10,7 +10,7 @@ use cairn_model::proto::v1::TaskSpec;
 use cairn_model::proto::v1::exec_client::ExecClient;
 use cairn_model::proto::v1::{ContainerCommand, ExecInput, ExecOutput, NamespacePermission, exec_server};
 use cairn_server::Server;
-use cairn_state::{audit, task};
+use cairn_state::{audit, restore, task};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
@@ -50,6 +50,10 @@ impl exec_server::Exec for ExecService {
         let token = start.token;
         if let Some((server, access)) = server {
             let Reached { worker, name } = access.reach((start.task, token), NamespacePermission::Exec).await?;
+            // The attempt is the original cluster's, and a released worker does not check whose call this is.
+            if restore::is_held(&server.reader.shared_view().map_err(cairn_server::internal)?.0) {
+                return Err(Status::failed_precondition(cairn_model::rules::restore::IS_HELD));
+            }
             let command = shlex::try_join(spec.command.iter().map(String::as_str)).unwrap_or_default();
             access.audit(audit::entry("exec", name, settings + &command)).await?;
             if worker != server.identity.id {

@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_model::backoff::Backoff;
 use cairn_model::error::Fault;
+use cairn_model::headers;
 use cairn_model::ids::{Address, Index, NodeId, TaskId, Token};
 use cairn_model::io::{Channel, Io, bearer, presenting};
 use cairn_model::limits::{
@@ -571,9 +572,10 @@ impl Desired for Remote {
     }
 
     fn volume_source(&self, io: &Io, _: NodeId, address: &str) -> Option<Channel> {
+        let connect = |address: &Address| headers::within(self.identity.cluster, io.network.connect(address));
         match address.parse().ok().filter(|_| !self.has_credential()) {
-            Some(home) => Some(io.network.connect(&home)),
-            None => Some(transfer::relayed(io.network.connect(&self.lock().server.clone()?))),
+            Some(home) => Some(connect(&home)),
+            None => Some(transfer::relayed(connect(&self.lock().server.clone()?))),
         }
     }
 

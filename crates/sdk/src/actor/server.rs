@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cairn_model::headers;
 use cairn_model::io::{Handler, LIVEZ, Listener, READYZ, handler_of};
 use cairn_model::limits::REQUEST_TIMEOUT;
 use cairn_model::proto::v1::actor_node_server::{ActorNode, ActorNodeServer};
@@ -13,6 +14,7 @@ use cairn_model::rules::actor::{ActorAddress, is_signed};
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use tonic::body::Body;
+use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -61,9 +63,15 @@ impl Service {
         Ok(())
     }
 
-    fn verify(&self, ticket: Option<ActorTicket>) -> Result<(Arc<Registration>, ActorTicket), Status> {
+    fn verify(
+        &self,
+        metadata: &MetadataMap,
+        ticket: Option<ActorTicket>,
+    ) -> Result<(Arc<Registration>, ActorTicket), Status> {
         let registration = self.0.cluster().and_then(|cluster| cluster.registration());
         let registration = registration.map_err(|error| Status::unavailable(error.to_string()))?;
+        // A restored copy of the cluster signs the same tickets.
+        headers::check_cluster(registration.cluster, metadata.get(headers::CLUSTER).map(|id| id.as_bytes()))?;
         let ticket = ticket.filter(|ticket| is_signed(&registration.ticket_key, ticket));
         Ok((registration, ticket.ok_or_else(|| Status::unauthenticated("the ticket is not for this incarnation"))?))
     }
@@ -77,17 +85,17 @@ impl ActorNode for Service {
         &self,
         request: Request<Streaming<CallerFrames>>,
     ) -> Result<Response<Self::ConnectStream>, Status> {
-        let mut requests = request.into_inner();
+        let (metadata, _, mut requests) = request.into_parts();
         let hello = self.0.io.clock.timeout(REQUEST_TIMEOUT, requests.message()).await;
         let mut hello = hello.map_err(|_| Status::unauthenticated("no ticket came"))??.unwrap_or_default();
-        let ((registration, ticket), number) = (self.verify(hello.ticket.take())?, hello.stream);
+        let ((registration, ticket), number) = (self.verify(&metadata, hello.ticket.take())?, hello.stream);
         let requests = stream::iter([Ok(hello)]).chain(requests).boxed();
         inbound::serve(&self.0, &registration, (&ticket, number), requests).map(Response::new)
     }
 
     async fn control(&self, request: Request<NodeControl>) -> Result<Response<NodeControlReply>, Status> {
-        let NodeControl { ticket, verb } = request.into_inner();
-        if !self.verify(ticket)?.1.node.is_empty() {
+        let (metadata, _, NodeControl { ticket, verb }) = request.into_parts();
+        if !self.verify(&metadata, ticket)?.1.node.is_empty() {
             return Err(Status::permission_denied("only members may control a node"));
         }
         let (system, mut reply) = (System(self.0.clone()), NodeControlReply::default());

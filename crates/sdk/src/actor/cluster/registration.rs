@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_model::error::Reject;
+use cairn_model::ids::ClusterId;
 use cairn_model::limits::{LEASE_GRACE, LEASE_TTL_MIN};
 use cairn_model::proto::v1::change_actors::Change;
 use cairn_model::proto::v1::{ChangeActors, ChangeActorsReply, PutActorNode, RemoveActorNode, RenewActorNode};
@@ -38,6 +39,7 @@ const LAST_ANSWERS: Duration = Duration::from_millis(500);
 const SWEEP_PERIOD: Duration = Duration::from_secs(30);
 
 pub(in crate::actor) struct Registration {
+    pub(in crate::actor) cluster: ClusterId,
     pub(in crate::actor) incarnation: u64,
     /// Unique in this process. A restored cluster may issue an incarnation again.
     pub(super) serial: u64,
@@ -141,9 +143,11 @@ async fn register(core: &Arc<Core>, cluster: &Cluster) -> Result<Arc<Registratio
         clock.sleep(RETRY_PAUSE).await;
     };
     cluster.directory.load(&cluster.client).await.map_err(failed)?;
+    let cluster_id = ClusterId(cluster.client.status().await.map_err(failed)?.cluster_id);
     let (lease, publisher, names, activations, peers, callers) = Default::default();
     let ChangeActorsReply { incarnation, ticket_key, .. } = reply;
     let registration = Arc::new(Registration {
+        cluster: cluster_id,
         incarnation,
         serial: core.number(),
         secret,

@@ -212,6 +212,7 @@ impl Peer {
         let (core, NodeEntry { name, record, .. }) = (&self.core, &self.node);
         let address = record.address.parse().ok().filter(|_| **name != *core.name);
         let channel = address.map(|address| core.io.network.connect_pinned(&address, &record.certificate));
+        let channel = channel.map(|channel| cairn_model::headers::within(registration.cluster, channel));
         let mut backoff = Backoff::new(RECONNECT_PAUSE_MIN, RECONNECT_PAUSE_MAX);
         loop {
             let outbound = Arc::new(Outbound::default());
