@@ -117,6 +117,18 @@ fn jobs_get_secrets_and_nothing_else_has_them() {
     assert_eq!(value_in_task(&restored, cluster.dir.path()), "planted-other\n");
 }
 
+#[test]
+fn a_secret_counts_once_for_each_variable_and_a_byte_order_mark_is_warned_of() {
+    let keys = tempfile::tempdir().unwrap();
+    new_key(&keys.path().join("keys"));
+    let cluster = Secured::start(&["--sealing-key", keys.path().join("keys/sealing-key").to_str().unwrap()]);
+    fs::write(cluster.path("value"), format!("\u{feff}{}", "k".repeat(100_000))).unwrap();
+    let variables = String::from_iter((0..6).map(|n| format!("env.V{n} = '{{secret:db}}'\n")));
+    fs::write(cluster.path("task.toml"), format!("command = ['true']\n{variables}")).unwrap();
+    let said = script(&cluster, &cluster.root(), "cairn secret set db --file value 2>&1 && cairn run --file task.toml");
+    assert!(said.contains("begins with a byte order mark"), "{said}");
+}
+
 /// Runs a task that prints the secret `db`.
 fn value_in_task(node: &Running, dir: &Path) -> String {
     let file = dir.join("task.toml");

@@ -330,7 +330,7 @@ impl Executor {
                 self.note_not_started(
                     token,
                     Reason::NotStarted,
-                    "its secrets are too long for variables: Linux allows 128 KiB each",
+                    "its secrets are too long for variables: Linux allows 128 KiB each, and usually 2 MiB for all together",
                 );
             }
             Err(error) if now.since(*self.failing.entry(token).or_insert(now)) < LAUNCH_PATIENCE => {

@@ -9,7 +9,7 @@ use cairn_model::limits::SECRET_BYTES_MAX;
 use cairn_model::proto::v1::{SecretRow, StatusReply};
 use cairn_model::rules::member::is_server;
 use cairn_model::rules::namespace;
-use cairn_model::rules::secret::{check_qualified, check_value};
+use cairn_model::rules::secret::{check_qualified, check_value, value_warning};
 use cairn_sdk::client::{Client, ClientError};
 use clap::Subcommand;
 use serde::Serialize;
@@ -96,7 +96,9 @@ struct Stored<'a> {
 async fn set(client: &Client, name: &str, file: Option<&Path>, output: Output) -> Result<(), Failure> {
     check_qualified(name).map_err(Failure::usage)?;
     let client = &client.in_namespace(namespace::of(name));
-    let existed = client.set_secret(name, read_value(name, file)?).await?;
+    let value = read_value(name, file)?;
+    value_warning(name, &value).iter().for_each(|text| tell!("warning: {text}"));
+    let existed = client.set_secret(name, value).await?;
     let done = if existed { "changed" } else { "created" };
     output::told(output, &Stored { name, created: !existed }, &[name], format_args!("secret {name} is {done}"));
     // The secret is set, whether or not the advice can be given.

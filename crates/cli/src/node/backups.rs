@@ -139,6 +139,7 @@ impl Plan {
                 vec![("backups", Loop::Directory(schedule, directory))]
             }
             Destination::Repository(repository) => {
+                repository.warnings().iter().for_each(|text| tracing::warn!("{text}"));
                 let storage = |interrupt| ResticStorage {
                     repository: repository.clone(),
                     interrupt,

@@ -55,6 +55,7 @@ impl Download {
         drop(BackupFile::create(&self.file, &[])?);
         let scratch = FreshDir::at(self.file.with_added_extension("download.part"))?;
         let repository = Repository { address: self.from.clone(), env_file: self.env_file.clone() };
+        repository.warnings().iter().for_each(|text| tell!("warning: {text}"));
         let program = repository.program(&scratch.path().join("cache")).context(|| "list the backups".into())?;
         let mut session = Session::new(&program);
         let list = async {

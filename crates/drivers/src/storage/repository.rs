@@ -62,8 +62,25 @@ impl Repository {
     pub fn variables(&self) -> io::Result<Vec<(String, String)>> {
         let Some(path) = &self.env_file else { return Ok(Vec::new()) };
         let text = cairn_sys::read_text(path).map_err(|error| error.to_string());
-        text.and_then(|text| parse_variables(&text))
-            .map_err(|why| io::Error::other(format!("{}: {why}", path.display())))
+        let variables = text
+            .and_then(|text| parse_variables(&text))
+            .map_err(|why| io::Error::other(format!("{}: {why}", path.display())))?;
+        Ok(variables.into_iter().map(|it| (it.name, it.value)).collect())
+    }
+
+    /// Names the values in the file that a shell would read differently. An unreadable file is reported when it is used.
+    pub fn warnings(&self) -> Vec<String> {
+        let Some(path) = &self.env_file else { return Vec::new() };
+        let text = cairn_sys::read_text(path).unwrap_or_default();
+        let commented = parse_variables(&text).unwrap_or_default().into_iter().filter(Variable::may_have_comment);
+        let warning = |Variable { name, .. }| {
+            format!(
+                "{}: the value of {name} includes its \" #\" and the rest of the line, which a shell would take for a comment. \
+                 If a repository already has that value, put it in quotes; otherwise move the comment to a line of its own",
+                path.display()
+            )
+        };
+        commented.map(warning).collect()
     }
 
     /// The program for this repository, which prints its warnings. `cache` is a directory for it.
@@ -92,8 +109,22 @@ impl Repository {
     }
 }
 
-/// Reads what a shell could source, without expansions. An error quotes nothing, because the file has passwords.
-fn parse_variables(text: &str) -> std::result::Result<Vec<(String, String)>, String> {
+#[derive(Debug, PartialEq)]
+struct Variable {
+    name: String,
+    value: String,
+    is_quoted: bool,
+}
+
+impl Variable {
+    fn may_have_comment(&self) -> bool {
+        !self.is_quoted && (self.value.contains(" #") || self.value.contains("\t#"))
+    }
+}
+
+/// Reads what a shell could source, without expansions and without comments after a value: a repository's password may
+/// already include one. An error quotes nothing, because the file has passwords.
+fn parse_variables(text: &str) -> std::result::Result<Vec<Variable>, String> {
     let mut variables = Vec::new();
     for (number, line) in (1..).zip(text.replace("\r\n", "\n").split(['\n', '\r']).map(str::trim)) {
         if line.is_empty() || line.starts_with('#') {
@@ -105,7 +136,11 @@ fn parse_variables(text: &str) -> std::result::Result<Vec<(String, String)>, Str
             return Err(format!("line {number} is not NAME=VALUE"));
         }
         let unquoted = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
-        variables.push((name.into(), unquoted.unwrap_or(value).into()));
+        variables.push(Variable {
+            name: name.into(),
+            value: unquoted.unwrap_or(value).into(),
+            is_quoted: unquoted.is_some(),
+        });
     }
     Ok(variables)
 }
@@ -117,7 +152,10 @@ mod tests {
     #[test]
     fn variables_are_read_as_people_write_them() {
         let read = parse_variables("# restic\r\nexport A='x y'\r\n\rB = c=d \n").unwrap();
-        assert_eq!(read, [("A".into(), "x y".into()), ("B".into(), "c=d".into())]);
+        assert_eq!(Vec::from_iter(read.iter().map(|it| (&*it.name, &*it.value))), [("A", "x y"), ("B", "c=d")]);
+        let read = parse_variables("A=x # old\nB='x # y'\nC=x#y\nD='x' # old").unwrap();
+        assert_eq!(Vec::from_iter(read.iter().map(Variable::may_have_comment)), [true, false, false, true]);
+        assert_eq!(read[0].value, "x # old");
         assert_eq!(parse_variables("A=1\r\npassword"), Err("line 2 is not NAME=VALUE".into()));
     }
 }

@@ -32,6 +32,19 @@ pub fn check_qualified(name: &str) -> Result<(), Reject> {
     namespace::check_name(within).and_then(|()| check_name(name))
 }
 
+/// A warning for a value that begins with a byte order mark, which some editors add unseen.
+pub fn value_warning(name: &str, value: &[u8]) -> Option<String> {
+    let encoding = match value {
+        [0xef, 0xbb, 0xbf, ..] => "UTF-8",
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "UTF-16",
+        _ => return None,
+    };
+    Some(format!(
+        "the secret {name} begins with a byte order mark of {encoding}, which programs get as part of the value; if an \
+         editor has added it, save the file as UTF-8 without one"
+    ))
+}
+
 /// Checks the size of a value.
 pub fn check_value(value: &[u8]) -> Result<(), Reject> {
     if value.len() > SECRET_BYTES_MAX {

@@ -89,6 +89,9 @@ impl Secrets {
             );
         }
         for (place, value) in &self.new {
+            if let Some(text) = cairn_model::rules::secret::value_warning(place, value) {
+                warning!(progress, "{text}");
+            }
             if is_key(place) {
                 client.put(place, value.clone(), Some(Revision(0))).await.map_err(|error| self.explain(error))?;
             } else {

@@ -113,9 +113,9 @@ pub fn supply(store: &Store<'_, View>, open: Open<'_>, task: &mut Task) -> Resul
         let value = if is_key { read_key(store, &secret.key, task)? } else { read_secret(open, &secret.name, task)? };
         let Some(value) = value else { break };
         let source = if is_key { format!("the key {}", secret.key) } else { format!("the secret {}", secret.name) };
-        // A value is copied into each variable that names it.
+        // Each variable has an entry of its own, whose text may name the value several times.
         let placeholder = if is_key { Part::Key(&secret.key) } else { Part::Secret(&secret.name) };
-        let copies = secrets.iter().flat_map(|it| parts_with_secrets(&it.text)).filter(|it| *it == placeholder).count();
+        let copies = parts_with_secrets(&secret.text).into_iter().filter(|it| *it == placeholder).count();
         bytes += value.len() * copies.max(1);
         if bytes > SECRETS_BYTES_MAX {
             task.secrets.clear();

@@ -168,8 +168,9 @@ impl<'a> Secrets<'a> {
             // The password must be stored before any repository has it.
             replace(&env_file, &format!("RESTIC_PASSWORD='{}'\n", random_secret()?))?;
         }
-        let stored = Repository { address: address.into(), env_file: Some(env_file.clone()) }.variables();
-        let mut variables = BTreeMap::from_iter(stored.context(|| format!("read {}", env_file.display()))?);
+        let stored = Repository { address: address.into(), env_file: Some(env_file.clone()) };
+        stored.warnings().iter().for_each(|text| tell!("warning: {text}"));
+        let mut variables = BTreeMap::from_iter(stored.variables().context(|| format!("read {}", env_file.display()))?);
         repository::add_credentials(address, &mut variables, &env_file);
         let text = String::from_iter(variables.iter().map(|(name, value)| format!("{name}='{value}'\n")));
         self.open_repository(address, &text)?;
