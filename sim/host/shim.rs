@@ -11,6 +11,8 @@
 //! | `hangs` | stops answering after `MS`, instead of exiting |
 //! | `teller` | keeps [booking](crate::oracle::volume_backups) into its volume |
 //! | `wrapped` | is started by a shell, which exits at the kill signal; the rest needs [`WRAPPED_EXIT`] |
+//!
+//! A program that fails, and a health check that runs a command, quote the secrets that they have.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +20,9 @@ use std::time::Duration;
 
 use cairn_model::io::{Launch, LaunchRequest, Rendered, RngStream, SnapshotOrder};
 use cairn_model::proto::v1::exit::Reason;
-use cairn_model::proto::v1::{BackupReport, Exit, OrderResult, Shape, VmStatus, VolumeOrder};
+use cairn_model::proto::v1::health_check::Way;
+use cairn_model::proto::v1::{BackupReport, Exit, HealthCheck, OrderResult, Shape, VmStatus, VolumeOrder};
+use cairn_model::rules::task::cut;
 use cairn_model::rules::vm::{EMULATOR, FIRECRACKER};
 use cairn_model::rules::volume::manifest::check_create;
 use cairn_model::time::Monotonic;
@@ -28,6 +32,7 @@ use cairn_worker::supervisor::{Config, Effect, Event, Orders, Supervisor, Termin
 use super::vm::SimVm;
 use super::volumes::{Image, Volume};
 use crate::oracle::attempts::Ledger;
+use crate::oracle::disks::SECRET;
 use crate::oracle::processes::Signals;
 use crate::oracle::served::Served;
 
@@ -206,7 +211,12 @@ impl Shim {
         }
         let mut events = VecDeque::new();
         if let Some(program) = self.program.filter(|_| self.ends_at().is_some_and(|at| now >= at)) {
-            events.push_back(Event::Exited(Termination { code: Some(program.code), ..Termination::default() }));
+            let last_error_line = self.quote(dir);
+            events.push_back(Event::Exited(Termination {
+                code: Some(program.code),
+                last_error_line,
+                ..Default::default()
+            }));
         }
         if let Some(code) = self.process.as_ref().and_then(|process| process.exit_code()) {
             self.process = None;
@@ -268,7 +278,14 @@ impl Shim {
                         events.push_back(killed(SIGKILL));
                     }
                     Effect::Probe => {
-                        events.push_back(Event::Probed(self.answers(now, &served).then_some(()).ok_or("sick".into())))
+                        let runs_command =
+                            matches!(dir.launch.health, Some(HealthCheck { way: Some(Way::Exec(_)), .. }));
+                        let result = match self.quote(dir) {
+                            _ if self.answers(now, &served) => Ok(()),
+                            Some(quote) if runs_command => Err(quote),
+                            Some(_) | None => Err("sick".into()),
+                        };
+                        events.push_back(Event::Probed(result));
                     }
                     Effect::PublishHealth(status) => dir.health = status,
                     Effect::Vm(vm::Effect::Execute(command)) => {
@@ -318,6 +335,14 @@ impl Shim {
             served.update(dir.launch.token, answers, file.unwrap_or_default());
         }
         None
+    }
+
+    /// The secrets in its variables, in the files that it has read, and in those that are there now.
+    fn quote(&self, dir: &AttemptDir) -> Option<String> {
+        let files = self.loaded.fixed.iter().chain(&self.loaded.replaceable).chain(&dir.files.replaceable);
+        let texts = dir.launch.secrets.iter().chain(files).map(|(_, text)| &**text);
+        let secrets = Vec::from_iter(texts.filter(|text| text.contains(SECRET)).map(|text| cut(text, 60)));
+        (!secrets.is_empty()).then(|| format!("cannot log in with {}", secrets.join(" or ")))
     }
 
     /// When the next step is due.

@@ -2,6 +2,7 @@
 //! or harmless (Pillai et al., "All file systems are not created equal", 2014; Alagappan et al., "Protocol-aware
 //! recovery for consensus-based storage", 2018).
 
+use cairn_model::io::Disk;
 use cairn_node::state_machine::open_state;
 use cairn_raft::log::{DAMAGED_LOG, Log};
 use cairn_simdisk::SimDisk;
@@ -45,6 +46,17 @@ pub(crate) fn is_intact(host: &Host) -> bool {
     !log.has_loss() && open_state(&disk, &log, format::NEWEST).is_ok()
 }
 
+/// Checks that no file has a secret. The log and the state have all events and statuses.
+pub(crate) fn check_secrets(host: HostId, disk: &dyn Disk, violations: &Violations) {
+    for name in disk.list().unwrap_or_default() {
+        let mut bytes = vec![0; disk.size(&name).unwrap_or(0) as usize];
+        if disk.read_uncached(&name, 0, &mut bytes).is_ok() && bytes.utf8_chunks().any(|it| it.valid().contains(SECRET))
+        {
+            violations.add("no server stores a secret as plain text", format!("{name} of host {host}"));
+        }
+    }
+}
+
 /// Checks the disks at the end of a run.
 pub struct Durability;
 
@@ -57,14 +69,7 @@ impl Oracle for Durability {
         for name in [SET_ASIDE, DAMAGED_LOG].into_iter().filter(|name| is_sound && disk.size(name).is_ok()) {
             violations.add("only a damaged file is replaced", format!("host {} has {name}", host.id));
         }
-        for name in disk.list().unwrap_or_default() {
-            let mut bytes = vec![0; disk.size(&name).unwrap_or(0) as usize];
-            if disk.read_uncached(&name, 0, &mut bytes).is_ok()
-                && bytes.utf8_chunks().any(|it| it.valid().contains(SECRET))
-            {
-                violations.add("no server stores a secret as plain text", format!("{name} of host {}", host.id));
-            }
-        }
+        check_secrets(host.id, &*disk, violations);
         let checked = Log::open(&*disk)
             .and_then(|log| open_state(&disk, &log, format::NEWEST))
             .and_then(|state| Ok((state.digest(), state.reader().full_digest()?)));

@@ -129,6 +129,49 @@ fn a_secret_counts_once_for_each_variable_and_a_byte_order_mark_is_warned_of() {
     assert!(said.contains("begins with a byte order mark"), "{said}");
 }
 
+#[test]
+fn a_health_check_quotes_no_value_before_or_after_a_restart_of_its_node() {
+    let dir = tempfile::tempdir().unwrap();
+    new_key(&dir.path().join("keys"));
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let start = |address: &str| {
+        Running::member(dir.path(), "n1", address, &["--bootstrap", "--sealing-key", &path("keys/sealing-key")])
+    };
+    let node = start("127.0.0.1:0");
+    let address = node.address.clone();
+    let cairn =
+        |line: &str| text(&run(&[&Vec::from_iter(line.split(' '))[..], &["--endpoints", &address]].concat()).stdout);
+    let set = |value: String| {
+        fs::write(path("value"), value).unwrap();
+        cairn(&format!("secret set db --file {}", path("value")));
+    };
+    // The check remembers the beginnings of all values.
+    let check =
+        "f=$VOLUME_DATA/seen; (head -c 30 db; echo) >> $f; echo $(sort -u $f | wc -l) values: $(sort -u $f); exit 1";
+    let job = format!(
+        "name = 'web'\nrun = 'always'\nvolumes = ['data']\ncommand = ['sleep', '600']\nhealth = {{ exec = ['sh', '-c', '{check}'], interval = '1s' }}\n\
+         template.db = {{ text = '{{{{ secret(\"db\") }}}}', on_change = 'none' }}"
+    );
+    fs::write(path("web.toml"), job).unwrap();
+    set(format!("{PLANTED}1"));
+    cairn(&format!("job run --detach {}", path("web.toml")));
+    let shows = |words: &str| until(words, || cairn("job status web -o json").contains(words));
+    shows("1 values: ***");
+    set(format!("{PLANTED}{}", "long".repeat(30_000)));
+    shows("2 values: *** ***");
+    cairn("job stop web");
+    set(format!("{PLANTED}3"));
+    cairn(&format!("job run --detach {}", path("web.toml")));
+    shows("3 values: *** *** ***");
+    set(format!("{PLANTED}4"));
+    shows("4 values: *** *** *** ***");
+    node.kill();
+    let _node = start(&address);
+    shows("its output is not quoted");
+    cairn("job stop web");
+    assert!(!String::from_utf8_lossy(&fs::read(path("n1/log")).unwrap()).contains(PLANTED));
+}
+
 /// Runs a task that prints the secret `db`.
 fn value_in_task(node: &Running, dir: &Path) -> String {
     let file = dir.join("task.toml");

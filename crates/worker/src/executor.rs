@@ -17,6 +17,7 @@ use cairn_model::rules::task;
 use cairn_model::time::Monotonic;
 use tokio::sync::oneshot;
 
+use crate::quotes::Quotes;
 use crate::retention::{self, Ended};
 use crate::template::Follower;
 
@@ -117,6 +118,7 @@ pub(crate) struct Executor {
     not_started: BTreeMap<Token, Found>,
     /// Running instances that have templates.
     followers: BTreeMap<Token, Follower>,
+    quotes: Quotes,
     /// The names of the tasks of ended attempts.
     names: BTreeMap<Token, Option<String>>,
     /// For the next listing: the last `LOG_GAPS_MAX`.
@@ -137,8 +139,8 @@ fn with_disconnect(request: &LaunchRequest, launched: Option<Monotonic>, lease_e
 
 impl Executor {
     pub(crate) fn new(launcher: Arc<dyn Launcher>, clock: Arc<dyn Clock>) -> Self {
-        let (started, failing, not_started, followers, names) = Default::default();
-        Self { launcher, clock, started, failing, not_started, followers, names, deleted: VecDeque::new() }
+        let (started, failing, not_started, followers, quotes, names) = Default::default();
+        Self { launcher, clock, started, failing, not_started, followers, quotes, names, deleted: VecDeque::new() }
     }
 
     fn round(&mut self, goal: &Goal) -> io::Result<Observed> {
@@ -150,6 +152,8 @@ impl Executor {
         self.followers.retain(|token, _| tokens.contains(token));
         let found: BTreeMap<Token, Found> =
             self.launcher.list()?.into_iter().map(|found| (found.token, found)).collect();
+        let has_lost_values = |token| found.contains_key(&token) && !self.launcher.masks_all_secrets(token);
+        self.quotes.follow(wanted.iter().map(|wanted| &wanted.request), has_lost_values);
         // Handle running attempts first, because launches are slow.
         for Wanted { request, stop, kills, .. } in wanted {
             let token = request.launch.token;
@@ -234,9 +238,6 @@ impl Executor {
         }
         let mut now = self.launcher.list()?;
         now.retain(|found| tokens.contains(&found.token));
-        for exit in now.iter_mut().filter_map(|found| found.exit.as_mut()) {
-            exit.message = cut(&exit.message);
-        }
         for found in now.iter_mut().filter(|found| found.health.is_some()) {
             if self.launcher.confirm_crash(found.token, goal.reached_at) {
                 // The cluster is about to hear of the exit, so a report of its health would only be noise.
@@ -260,7 +261,12 @@ impl Executor {
         }
         observed.lacking.retain(|token, _| !self.not_started.contains_key(token));
         let templates = self.followers.iter().filter_map(|(token, it)| Some((*token, it.status.clone()?))).collect();
-        Ok(Observed { attempts: now, templates, ..observed })
+        let mut observed = Observed { attempts: now, templates, ..observed };
+        self.quotes.mask(&mut observed);
+        for exit in observed.attempts.iter_mut().filter_map(|found| found.exit.as_mut()) {
+            exit.message = cut(&exit.message);
+        }
+        Ok(observed)
     }
 
     /// Whether an attempt's files are ready. If they are not, `observed` gets what it waits for.

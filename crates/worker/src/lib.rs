@@ -34,6 +34,7 @@ mod offer;
 pub mod offload;
 mod outputs;
 mod paths;
+mod quotes;
 pub mod repository;
 pub mod resolve;
 mod retention;

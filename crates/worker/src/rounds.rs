@@ -8,14 +8,13 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::{Index, Token};
 use cairn_model::io::{Found, Launch, LaunchRequest};
 use cairn_model::limits::{
-    EXIT_MESSAGE_BYTES_MAX, HEALTH_CHANGES_MAX, HEALTH_PERIOD, REQUEST_TIMEOUT, TICK, TROUBLE_BYTES_MAX, WORKER_PERIOD,
-    WORKER_RENEWAL,
+    HEALTH_CHANGES_MAX, HEALTH_PERIOD, REQUEST_TIMEOUT, TICK, TROUBLE_BYTES_MAX, WORKER_PERIOD, WORKER_RENEWAL,
 };
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::{
-    BackupReport, Exit, FilesProgress, Port, ReportAttempt, ReportBackup, ReportHealth, Task, TaskPhase,
-    TemplateChange, TemplateStatus,
+    BackupReport, FilesProgress, Port, ReportAttempt, ReportBackup, ReportHealth, Task, TaskPhase, TemplateChange,
+    TemplateStatus,
 };
 use cairn_model::rules::{credential, network, task};
 use cairn_model::{rules as state, spans};
@@ -24,7 +23,6 @@ use tokio::sync::oneshot;
 
 use crate::executor::{Goal, Job, Observed, Wanted};
 use crate::launch::launch;
-use crate::mask::Masks;
 use crate::{Refusal, Shared, health_changes, trace, volumes};
 
 /// The attempts that one round has found, with their tasks, in an epoch of this worker.
@@ -239,11 +237,8 @@ impl Shared {
     async fn report(&self, epoch: u64, task: &Task, found: Found) -> bool {
         let ports = found.ports.into_iter().map(|(name, number)| Port { name, number: number.into() }).collect();
         let lacks_volume = found.exit.is_some() && volumes::is_uncreated(self, task).await;
-        // The shim knows the values of its start; a template may have read others since.
-        let masks = Masks::of_inputs(task.inputs.as_ref());
-        let mask = |text: &str| task::cut(&masks.apply(text), EXIT_MESSAGE_BYTES_MAX).to_owned();
-        let exit = found.exit.map(|exit| Exit { message: mask(&exit.message), ..exit });
-        let report = ReportAttempt { task: task.id, token: found.token.0, exit, epoch, ports, lacks_volume };
+        let report =
+            ReportAttempt { task: task.id, token: found.token.0, exit: found.exit, epoch, ports, lacks_volume };
         // Use a short timeout, because no deadlines are extended during the call.
         match self.desired.execute(Kind::ReportAttempt(report), WORKER_RENEWAL).await {
             // The worker's epoch has changed. The attempt is observed and reported again in the new one.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use cairn_model::io::Rendered;
 use serde::{Deserialize, Serialize};
 
-use super::{WORK, decode_number, encode_number, overwrite};
+use super::{ALL_MASKED, WORK, decode_number, encode_number, overwrite};
 
 /// The hash of the files that the program is signalled about.
 const HASH: &str = "files";
@@ -41,6 +41,12 @@ pub(crate) fn replace(dir: &Path, rendered: &Rendered) -> io::Result<()> {
         let text = rendered.contents(file);
         // A program that watches a file must not be woken for another's change.
         if fs::read_to_string(mark(dir, name)).ok() != Some(hash(text)) {
+            // The new text may have a secret that the shim does not know.
+            if let Err(error) = fs::remove_file(dir.join(ALL_MASKED))
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                return Err(error);
+            }
             write(dir, name, text)?;
         }
     }

@@ -54,6 +54,8 @@ pub(crate) const MOUNTED_PROGRAM: &str = "program";
 pub(crate) const MARK: &str = "CAIRN_TASK_DIR";
 /// The variable that gives the shim the attempt's [`Masks`](cairn_worker::mask::Masks), as JSON.
 pub(crate) const MASKS: &str = "CAIRN_MASKS";
+/// This file exists while those masks have all secrets that the attempt has had.
+pub(crate) const ALL_MASKED: &str = "all-masked";
 const LAUNCH: &str = "launch.json";
 const DEADLINE: &str = "deadline";
 const STOP: &str = "stop";

@@ -49,8 +49,8 @@ use self::users::{Chosen, Users};
 use crate::attempt::health::Check;
 use crate::attempt::user::Confinement;
 use crate::attempt::{
-    ALIVE, AUTHORITY_FILE, CONSOLE, DirectoryVolume, LaunchFile, MARK, MASKS, MOUNT_POINT, MOUNTED_VOLUMES, SCRATCH,
-    WORK, files, health, output, read_exit, read_launch, snapshots, user, write_exit,
+    ALIVE, ALL_MASKED, AUTHORITY_FILE, CONSOLE, DirectoryVolume, LaunchFile, MARK, MASKS, MOUNT_POINT, MOUNTED_VOLUMES,
+    SCRATCH, WORK, files, health, output, read_exit, read_launch, snapshots, user, write_exit,
 };
 use crate::driver::Machine;
 use crate::overlay::Bridges;
@@ -253,7 +253,7 @@ impl Shims {
         let user =
             self.users.choose(request, needs_directories || options.package.is_some() || options.backup.is_some());
         // Before secrets are joined into longer values.
-        let masks = Masks::of(request);
+        let masks = Masks::for_shim(request);
         let (volumes, templates) = match user.owner.is_some() || driver::select(options).is_sandboxed() {
             true => (Path::new(MOUNT_POINT).join(MOUNTED_VOLUMES), Path::new(MOUNT_POINT).join(WORK)),
             false => (self.volume_dir(request).join(DATA), dir.join(WORK)),
@@ -267,7 +267,7 @@ impl Shims {
         fs::create_dir(&dir).map_err(at)?;
         let started = self.fill(&dir, &request, &rendered, &user, deadline).and_then(|file| {
             authority.iter().try_for_each(|text| files::write(&dir, AUTHORITY_FILE, text))?;
-            self.start_shim(&dir, &request.launch, &file, &masks)
+            self.start_shim(&dir, &request.launch, &file, masks.as_deref())
         });
         match started {
             Ok(child) => {
@@ -355,7 +355,7 @@ impl Shims {
         Ok(file)
     }
 
-    fn start_shim(&self, dir: &Path, launch: &Launch, file: &LaunchFile, masks: &Masks) -> io::Result<Child> {
+    fn start_shim(&self, dir: &Path, launch: &Launch, file: &LaunchFile, masks: Option<&str>) -> io::Result<Child> {
         // An attempt that a power cut erased would start again under the same token.
         File::open(&self.dir)?.sync_all()?;
         let alive = File::create(dir.join(ALIVE))?;
@@ -367,7 +367,10 @@ impl Shims {
         for (index, (name, value)) in launch.secrets.iter().enumerate() {
             command.env(if file.hides_variables() { user::secret_variable(index) } else { name.clone() }, value);
         }
-        command.env(MASKS, serde_json::to_string(masks)?);
+        if let Some(masks) = masks {
+            command.env(MASKS, masks);
+            File::create(dir.join(ALL_MASKED))?;
+        }
         command.stdin(alive).stdout(self.exits.for_shim()).stderr(Stdio::null());
         command.spawn()
     }
@@ -633,6 +636,10 @@ impl Launcher for Shims {
 
     fn replace_files(&self, token: Token, rendered: &Rendered) -> io::Result<()> {
         files::replace(&self.dir_of(token), rendered)
+    }
+
+    fn masks_all_secrets(&self, token: Token) -> bool {
+        self.dir_of(token).join(ALL_MASKED).exists()
     }
 
     fn exec(&self, token: Token, input: BoxStream<'static, ExecInput>) -> BoxStream<'static, io::Result<ExecOutput>> {

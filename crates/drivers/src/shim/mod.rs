@@ -167,7 +167,7 @@ fn wake_worker() {
     let _ = nix::unistd::write(io::stdout(), b"\n");
 }
 
-/// What must not appear in the messages about this attempt.
+/// The secrets of the attempt's start. The worker masks them too, but does not know them after a restart.
 fn masks() -> Masks {
     std::env::var(attempt::MASKS).ok().and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default()
 }

@@ -507,6 +507,12 @@ pub trait Launcher: Send + Sync + 'static {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    /// Whether an attempt's exit and health come with all secrets masked that it has ever had. A worker asks this of the
+    /// attempts that began before its node, and otherwise does not quote their programs.
+    fn masks_all_secrets(&self, _token: Token) -> bool {
+        false
+    }
+
     /// Runs a command as part of an attempt, and kills it when the result is dropped. This call does not block. The
     /// stream fails with `NotFound` if the attempt does not run, and with `Unsupported` if it cannot run commands.
     fn exec(&self, _token: Token, _input: BoxStream<'static, ExecInput>) -> BoxStream<'static, io::Result<ExecOutput>> {

@@ -18,7 +18,6 @@ use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior, Va
 use prost::Message as _;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use crate::mask::Masks;
 use crate::traefik;
 
 /// Instructions that one template may execute. Rendering shares a thread with the extension of deadlines.
@@ -77,8 +76,7 @@ pub(crate) fn render(
     env: &[(String, String)],
     isolated: Isolation<'_>,
 ) -> io::Result<Rendered> {
-    let invalid =
-        |why: String| io::Error::new(io::ErrorKind::InvalidData, Masks::of_inputs(request.inputs.as_ref()).apply(&why));
+    let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
     let inputs = request.inputs.clone().unwrap_or_default();
     if !inputs.error.is_empty() {
         return Err(invalid(format!("cannot read what the templates need: {}", inputs.error)));
