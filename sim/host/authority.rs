@@ -71,6 +71,7 @@ pub(crate) fn read(pem: &str) -> Option<CertificateFacts> {
         not_before_ms,
         not_after_ms: not_before_ms + LIFE_MS,
         error,
+        missing_issuer: String::new(),
     })
 }
 

@@ -12,7 +12,7 @@ use cairn_model::proto::v1::{
     CertificateFacts, CertificateOrder, GetJobReply, Head, Job, JobSpec, PathFault, RouteClaim, RouteStatus, Task,
     Worker, WorkerStatus,
 };
-use cairn_model::rules::route::{PROXY_JOB, options_of};
+use cairn_model::rules::route::{PROXY_JOB, chain_warning, options_of};
 use cairn_model::rules::task::ROUTES;
 use cairn_model::time::ClusterTime;
 use cairn_state::table::View;
@@ -232,6 +232,9 @@ pub fn add_reachability(head: &Head, rows: &View, reply: &mut GetJobReply) -> Re
     let claims = route::of_job(rows, &job.name)?;
     if !claims.is_empty() {
         let routes = Routes::new(head, rows)?;
+        for claim in claims.iter().filter(|claim| !claim.certificate.is_empty()) {
+            warnings.extend(route::served_secret(rows, claim)?.as_ref().and_then(chain_warning));
+        }
         reply.routes = claims.into_iter().map(|claim| routes.status(claim)).collect::<Result<_, _>>()?;
         warnings.extend(routes.unserved());
         warnings.extend(reply.routes.iter().map(|route| route.problem.clone()).filter(|text| !text.is_empty()));

@@ -54,7 +54,7 @@ impl ProxyInputs {
             let mut next = Cached { stamp, routes: table.encode_to_vec().into(), ..Cached::default() };
             for row in served_secrets(head, rows, &table)? {
                 let known = cached.certificates.get(&row.revision).cloned();
-                match known.map_or_else(|| keyring.open(rows, &row.name), |pem| Ok(Opened::Value(pem)))? {
+                match known.map_or_else(|| keyring.open_certificate(rows, &row.name), |pem| Ok(Opened::Value(pem)))? {
                     Opened::Value(pem) => drop(next.certificates.insert(row.revision, pem)),
                     // Without the sealing key all sites would lose their certificates, so the proxy keeps its files.
                     Opened::Failed(why) if !keyring.lacking(head).is_empty() => next.error = why,

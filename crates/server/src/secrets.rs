@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cairn_model::error::{Fault, Reject};
 use cairn_model::io::SealingKeys;
+use cairn_model::io::issuer::Issuer;
 use cairn_model::limits::PORTS_MAX;
 use cairn_model::proto::v1::change_secret::Verb;
 use cairn_model::proto::v1::{self, ChangeSecret, Head, NamespacePermission};
@@ -28,6 +29,7 @@ pub struct Keyring {
     keys: Option<Arc<dyn SealingKeys>>,
     /// It holds the certificates that these keys have opened.
     pub(crate) proxy_inputs: Arc<crate::routes::ProxyInputs>,
+    issuer: Option<Arc<dyn Issuer>>,
 }
 
 fn label(name: &str) -> String {
@@ -60,6 +62,17 @@ impl Keyring {
         Ok(secret::sealed(rows, name)?.map_or(Opened::Absent, |sealed| self.open_value(name, &sealed)))
     }
 
+    /// Opens a certificate chain with its key, in the form that was checked.
+    pub(crate) fn open_certificate(&self, rows: &View, name: &str) -> Result<Opened, Fault> {
+        let opened = self.open(rows, name)?;
+        if let Opened::Value(pem) = &opened
+            && let Some(normal) = self.issuer.as_ref().and_then(|issuer| issuer.normalize(pem))
+        {
+            return Ok(Opened::Value(normal.into()));
+        }
+        Ok(opened)
+    }
+
     fn open_value(&self, name: &str, sealed: &v1::SealedValue) -> Opened {
         let label = label(name);
         let key = &sealed.sealing_key;
@@ -81,7 +94,11 @@ impl Server {
 
     /// This member's sealing keys.
     pub fn keyring(&self) -> Keyring {
-        Keyring { keys: self.sealing_keys.get().cloned(), proxy_inputs: self.proxy_inputs.clone() }
+        Keyring {
+            keys: self.sealing_keys.get().cloned(),
+            proxy_inputs: self.proxy_inputs.clone(),
+            issuer: self.issuer.get().cloned(),
+        }
     }
 
     /// Replaces a command's value by the sealed one. Without a key, apply refuses the command once it has checked the

@@ -109,6 +109,7 @@ async fn set(client: &Client, name: &str, file: Option<&Path>, output: Output) -
 /// Names the servers that cannot open the secret, and the services that keep its former value.
 async fn advise(client: &Client, name: &str, existed: bool) -> Result<(), Failure> {
     if let Some(row) = client.list_secrets().await?.into_iter().find(|row| row.name == name) {
+        cairn_model::rules::route::chain_warning(&row).iter().for_each(|text| tell!("warning: {text}"));
         for server in servers(client).await?.iter().filter(|it| !it.sealing_keys.contains(&row.sealing_key)) {
             tell!(
                 "warning: member {} lacks the sealing key for {}; give all servers the same file",

@@ -1,16 +1,26 @@
 //! Reads the names and dates of a certificate, and checks that a proxy can serve it.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use cairn_model::limits::CERTIFICATE_BYTES_MAX;
 use cairn_model::proto::v1::CertificateFacts;
+use cairn_model::rules::task::cut;
 use tokio_rustls::rustls::Error;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::CertifiedKey;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::error::X509Error;
 use x509_parser::extensions::GeneralName;
+use x509_parser::oid_registry::OID_PKCS1_RSASSAPSS;
+
+const ISSUER_BYTES_MAX: usize = 200;
+/// The length of a line of PEM (RFC 7468, section 2).
+const LINE_BYTES: usize = 64;
 
 /// No error quotes the bytes, which are a secret.
 pub(super) fn inspect(pem: &[u8]) -> Option<CertificateFacts> {
-    let text = String::from_utf8_lossy(pem).replace(['\u{feff}', '\r'], "\n");
+    let text = text_of(pem);
     let failed = |error| CertificateFacts { error, ..CertificateFacts::default() };
     if !text.contains("-----BEGIN ") {
         return None;
@@ -19,6 +29,63 @@ pub(super) fn inspect(pem: &[u8]) -> Option<CertificateFacts> {
         return Some(failed(format!("it has {} bytes; at most {CERTIFICATE_BYTES_MAX}", pem.len())));
     }
     Some(read(&text).unwrap_or_else(|error| failed(error.into())))
+}
+
+fn text_of(pem: &[u8]) -> String {
+    String::from_utf8_lossy(pem).replace(['\u{feff}', '\r'], "\n")
+}
+
+fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+    let (rest, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    rest.is_empty().then_some(certificate)
+}
+
+/// Checks the signatures from a certificate upwards, as far as the chain has the issuers.
+fn is_signed_along<'a>(mut certificate: &'a X509Certificate<'a>, issuers: &'a [X509Certificate<'a>]) -> bool {
+    for _ in issuers {
+        let named = Vec::from_iter(issuers.iter().filter(|it| it.subject() == certificate.issuer()));
+        // The verifier knows only one of RSA-PSS's lengths of salt.
+        let is_checkable = certificate.signature_algorithm.algorithm != OID_PKCS1_RSASSAPSS;
+        if named.is_empty() || !is_checkable {
+            break;
+        }
+        let may_have_signed = |issuer: &&X509Certificate<'_>| {
+            certificate.verify_signature(Some(issuer.public_key())) != Err(X509Error::SignatureVerificationError)
+        };
+        match named.into_iter().find(may_have_signed) {
+            Some(issuer) => certificate = issuer,
+            None => return false,
+        }
+    }
+    true
+}
+
+/// Writes out what [`inspect`] has read. A released version has also stored chains with a damaged intermediate certificate.
+/// That is left out, because with it no client connects.
+pub(super) fn normalize(pem: &[u8]) -> Option<String> {
+    let text = text_of(pem);
+    let mut normal = String::new();
+    let mut write = |label: &str, der: &[u8]| {
+        normal += &format!("-----BEGIN {label}-----\n");
+        for line in der.chunks(LINE_BYTES / 4 * 3) {
+            normal += &(STANDARD.encode(line) + "\n");
+        }
+        normal += &format!("-----END {label}-----\n");
+    };
+    for (at, der) in CertificateDer::pem_slice_iter(text.as_bytes()).enumerate() {
+        let der = der.ok()?;
+        if at == 0 || parse(&der).is_some() {
+            write("CERTIFICATE", &der);
+        }
+    }
+    let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).ok()?;
+    let label = match key {
+        PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
+        PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
+        _ => "PRIVATE KEY",
+    };
+    write(label, key.secret_der());
+    Some(normal)
 }
 
 fn read(text: &str) -> Result<CertificateFacts, &'static str> {
@@ -37,7 +104,18 @@ fn read(text: &str) -> Result<CertificateFacts, &'static str> {
     let chain = chain.map_err(|_| "its PEM is damaged")?;
     let leaf = chain.first().cloned().ok_or("it has no certificate")?;
     let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| "it has no private key")?;
-    let (_, certificate) = x509_parser::parse_x509_certificate(&leaf).map_err(|_| "its certificate is damaged")?;
+    let certificate = parse(&leaf).ok_or("its certificate is damaged")?;
+    let issuers = chain[1..].iter().map(parse).collect::<Option<Vec<_>>>();
+    let issuers = issuers.ok_or("an intermediate certificate of its chain is damaged")?;
+    // The parser of PEM passes over a block whose first line is lost, and over kinds that it does not know.
+    if text.matches("CERTIFICATE-----").count() != 2 * chain.len() {
+        return Err("a certificate of its chain lacks a BEGIN or an END, or is no plain CERTIFICATE");
+    }
+    if !is_signed_along(&certificate, &issuers) {
+        return Err("a certificate of its chain is damaged, or was not signed by the one that has its issuer's name");
+    }
+    let has_issuer = issuers.iter().chain([&certificate]).any(|it| it.subject() == certificate.issuer());
+    let missing_issuer = if has_issuer { String::new() } else { certificate.issuer().to_string() };
     if certificate.raw_serial().first().is_some_and(|byte| *byte >= 0x80) {
         return Err("its serial number is negative, which Traefik refuses");
     }
@@ -61,8 +139,7 @@ fn read(text: &str) -> Result<CertificateFacts, &'static str> {
     }
     // Some chains end in a cross-signed root that had expired before they were issued, and that clients pass over.
     let validity = certificate.validity();
-    let issuers = chain.iter().skip(1).filter_map(|der| x509_parser::parse_x509_certificate(der).ok());
-    let ends = issuers.map(|(_, issuer)| issuer.validity().not_after).filter(|end| *end > validity.not_before);
+    let ends = issuers.iter().map(|issuer| issuer.validity().not_after).filter(|end| *end > validity.not_before);
     let not_after = ends.fold(validity.not_after, Ord::min);
     match CertifiedKey::from_der(chain, key, &cairn_sys::crypto_provider()) {
         Ok(_) => {}
@@ -75,6 +152,7 @@ fn read(text: &str) -> Result<CertificateFacts, &'static str> {
         not_before_ms: millis(validity.not_before),
         not_after_ms: millis(not_after),
         error: String::new(),
+        missing_issuer: cut(&missing_issuer, ISSUER_BYTES_MAX).into(),
     })
 }
 
@@ -92,5 +170,30 @@ mod tests {
         assert!(facts(one.cert.pem() + &other.signing_key.serialize_pem()).error.contains("is not that of"));
         assert!(facts(format!(" {}{whole}", other.cert.pem())).error.contains("alone on its line"));
         assert_eq!(inspect(b"a password"), None);
+    }
+
+    #[test]
+    fn the_whole_chain_is_checked_and_only_that_is_served() {
+        let [middle_key, key] = [(); 2].map(|()| rcgen::KeyPair::generate().unwrap());
+        let mut middle = rcgen::CertificateParams::default();
+        middle.distinguished_name.push(rcgen::DnType::CommonName, "Middle");
+        let namesake = middle.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
+        let middle = rcgen::CertifiedIssuer::self_signed(middle, middle_key).unwrap();
+        let leaf = rcgen::CertificateParams::new(["a.test".into()]).unwrap().signed_by(&key, &middle).unwrap().pem();
+        let (middle, key) = (middle.pem(), key.serialize_pem());
+        let facts = |between: &str| inspect([&leaf, between, &key].concat().as_bytes()).unwrap();
+        assert_eq!((facts(&middle).error, facts(&middle).missing_issuer), Default::default());
+        assert_eq!((facts("").error, facts("").missing_issuer), (String::new(), "CN=Middle".into()));
+        assert!(facts(&namesake).error.contains("was not signed by"));
+        assert_eq!(facts(&(namesake + &middle)).error, "");
+
+        let without_line = |lost| {
+            String::from_iter(middle.split_inclusive('\n').enumerate().filter(|(at, _)| *at != lost).map(|it| it.1))
+        };
+        for lost in 0..middle.lines().count() {
+            assert_ne!(facts(&without_line(lost)).error, "", "line {lost}");
+        }
+        let messy = format!("{key}subject=a\r\n{leaf}{}{middle}", without_line(3));
+        assert_eq!(normalize(messy.as_bytes()).unwrap(), [leaf, middle, key].concat());
     }
 }

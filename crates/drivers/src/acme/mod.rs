@@ -70,6 +70,10 @@ impl Issuer for Acme {
         facts::inspect(pem)
     }
 
+    fn normalize(&self, pem: &[u8]) -> Option<String> {
+        facts::normalize(pem)
+    }
+
     fn generate_key(&self) -> Result<String, IssuerError> {
         KeyPair::generate().map(|key| key.serialize_pem()).map_err(|error| IssuerError::new(Outcome::Unknown, error))
     }

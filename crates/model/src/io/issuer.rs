@@ -58,6 +58,12 @@ pub trait Issuer: Send + Sync + 'static {
     /// Describes a certificate chain with its key. `None` if the bytes do not look like PEM.
     fn inspect(&self, pem: &[u8]) -> Option<CertificateFacts>;
 
+    /// The chain and the key as [`inspect`](Self::inspect) has read them, in PEM and without anything else. `None` if
+    /// the bytes are to be served as they are.
+    fn normalize(&self, _pem: &[u8]) -> Option<String> {
+        None
+    }
+
     /// Makes the private key of a certificate.
     fn generate_key(&self) -> Result<String, IssuerError>;
 

@@ -132,6 +132,8 @@ fn drop_format_10(command: &mut v1::Command) {
             (it.mode, it.shares, it.volumes, it.backups, it.companions) = Default::default();
         }
     };
+    let of_secret =
+        |it: &mut v1::ChangeSecret| it.certificate.iter_mut().for_each(|facts| facts.missing_issuer.clear());
     match &mut command.kind {
         Some(v1::command::Kind::RunBackup(request)) => {
             request.accepts_repository = false;
@@ -146,6 +148,8 @@ fn drop_format_10(command: &mut v1::Command) {
             steps.flat_map(|step| &mut step.options).for_each(of_options);
         }
         Some(v1::command::Kind::RevertJob(revert)) => revert.deploy.clear(),
+        Some(v1::command::Kind::ChangeSecret(change)) => of_secret(change),
+        Some(v1::command::Kind::PutOrder(put)) => put.secrets.iter_mut().for_each(of_secret),
         Some(v1::command::Kind::KeepHost(keep)) => (keep.task, keep.called, keep.gives_back) = Default::default(),
         Some(v1::command::Kind::ChangeRun(v1::ChangeRun {
             change: Some(v1::change_run::Change::Resume(it)), ..

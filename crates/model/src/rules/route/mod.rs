@@ -13,7 +13,7 @@ use super::{namespace, secret};
 use crate::error::Reject;
 use crate::limits::{CERTIFICATE_BYTES_MAX, JOB_ROUTES_MAX, ROUTE_PATH_BYTES_MAX};
 use crate::proto::v1::change_routes::Change;
-use crate::proto::v1::{AcmeSettings, ChangeRoutes, JobSpec, PortClaim, Route, RouteClaim, TaskOptions};
+use crate::proto::v1::{AcmeSettings, ChangeRoutes, JobSpec, PortClaim, Route, RouteClaim, SecretRow, TaskOptions};
 
 /// The namespace of the proxy, and of the secrets that hold ordered certificates.
 pub const PROXY_NAMESPACE: &str = "cairn-proxy";
@@ -44,6 +44,16 @@ fn secret_of(kind: &str, host: &str) -> String {
         return format!("{PROXY_NAMESPACE}:{kind}.{host:.150}_{:032x}", xxhash_rust::xxh3::xxh3_128(host.as_bytes()));
     }
     format!("{PROXY_NAMESPACE}:{kind}.{host}")
+}
+
+/// A warning for a secret whose chain lacks the certificate of its issuer. That is right only for a root's own issue.
+pub fn chain_warning(row: &SecretRow) -> Option<String> {
+    let issuer = row.certificate.as_ref().map(|facts| &facts.missing_issuer).filter(|name| !name.is_empty())?;
+    Some(format!(
+        "the secret {} lacks the certificate of its issuer {issuer:?}. Unless clients trust that issuer itself, they will refuse \
+         the site; store the full chain: cat fullchain.pem privkey.pem | cairn secret set {0}",
+        row.name
+    ))
 }
 
 /// Whether a name is a domain, or is below it.

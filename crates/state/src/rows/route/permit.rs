@@ -75,7 +75,7 @@ impl<'a> Hosts<'a> {
     /// routes them.
     fn check_certificate(&self, claim: &RouteClaim, facts: Option<&CertificateFacts>, known: &[String]) -> Verdict {
         let secret = claim.certificate.clone();
-        let Some(CertificateFacts { names, error, not_before_ms, not_after_ms }) = facts else {
+        let Some(CertificateFacts { names, error, not_before_ms, not_after_ms, .. }) = facts else {
             return Err(RefusalDetail::NoCertificate { secret });
         };
         if !error.is_empty() {
