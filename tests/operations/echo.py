@@ -20,7 +20,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         if key := self.headers["Sec-WebSocket-Key"]:
             return self.echo(key)
-        self.answer({"client": self.headers["X-Forwarded-For"], "release": os.environ["RELEASE"]})
+        self.answer({"client": self.headers["X-Forwarded-For"], "release": os.environ["RELEASE"], "path": self.path, "forwarded": self.headers["Forwarded"]})
 
     def do_PUT(self):
         digest, left = hashlib.sha256(), int(self.headers["Content-Length"])

@@ -110,6 +110,25 @@ def go_live(cluster):
     assert visit("fd78::3")["client"] == "fd78::1"
 
 
+def pass_requests_on(_cluster):
+    def ask(path):
+        return sh(f"{CURL} --connect-to ::w2 --path-as-is -H Forwarded:for=10.0.0.1 'https://{HOST}{path}'", None)
+
+    def arrives(path):
+        return f'"path": "{path}"'
+
+    assert ask("/.well-known/acme-challenge/token").startswith("token."), "a CDN gets the answer to a challenge"
+    assert '"forwarded": null' in ask("/")
+    assert arrives("/a/c?d=1%3B2&e=%20") in ask("/a//b/../c?d=1;2&e=%20")
+    (LAB / "raw.toml").write_text(JOB.replace(f'"{HOST}"] }}', f'"{HOST}"], raw_path = true }}'))
+    assert "--raw-paths" in sh("cairn job run raw.toml --var release=1 2>&1 || true")
+    sh("cairn proxy enable --raw-paths")
+    assert arrives("/a/b") in ask("/a//b")
+    assert ask("/a/../b").startswith("404")
+    sh("cairn job run raw.toml --var release=1")
+    until("a raw route gets its path", lambda: arrives("/a//b/../c") in ask("/a//b/../c"))
+
+
 def await_renewal():
     serial = visit(ADDRESSES["w1"])["serial"]
     until("all proxies have a new certificate", lambda: all(visit(ADDRESSES[name])["serial"] != serial for name in WORKERS), 80)
@@ -186,8 +205,8 @@ if __name__ == "__main__":
     with production() as cluster:
         start_pebble()
         try:
-            for part in [go_live, lose_nothing, lose_worker, name_faults, follow_guide]:
+            for part in [go_live, pass_requests_on, lose_nothing, lose_worker, name_faults, follow_guide]:
                 part(cluster)
         finally:
             sh("cairn job logs cairn-proxy:traefik > $BUILDS/traefik.log 2>&1", None)
-    say("5 passed, 0 failed")
+    say("6 passed, 0 failed")

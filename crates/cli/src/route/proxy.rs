@@ -20,6 +20,9 @@ use crate::{Connection, Failure, job};
 
 const JOB: &str = include_str!("traefik.toml");
 const IMAGE: &str = "traefik:v3.7";
+/// By default, Traefik splits a query's value at a semicolon.
+const KEEPS_QUERIES: &str = "encodeQuerySemicolons: true";
+const KEEPS_PATHS: &str = "sanitizePath: false";
 
 /// The commands for the proxy.
 #[derive(Subcommand)]
@@ -66,6 +69,9 @@ pub struct Options {
     /// Port for HTTPS [default: 443]
     #[arg(long, value_name = "PORT")]
     https_port: Option<NonZeroU16>,
+    /// Allow routes with raw_path, or with =false no longer; this needs Traefik 3.3.6 or later
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    raw_paths: Option<bool>,
 }
 
 /// Where a proxy listens.
@@ -101,6 +107,31 @@ fn set(file: &mut Table, table: &str, key: &str, value: impl Into<Value>) {
     if let Value::Table(table) = file.entry(table).or_insert_with(|| Table::new().into()) {
         table.insert(key.into(), value.into());
     }
+}
+
+/// Adds what the template of an earlier version lacks. An operator may have edited it, so only known lines change.
+fn with_settings(template: &str, has_raw_paths: bool) -> Result<String, Failure> {
+    let mut text = template.to_owned();
+    if !text.contains("encodeQuerySemicolons") && text.matches(" http:").count() == 1 {
+        text = text.replace(r#" }}", transport:"#, &format!(r#" }}}}", http: {{ {KEEPS_QUERIES} }}, transport:"#));
+    }
+    if !has_raw_paths {
+        text = text.replace(&format!("{{ {KEEPS_QUERIES}, {KEEPS_PATHS} }}"), &format!("{{ {KEEPS_QUERIES} }}"));
+    } else if !text.contains("sanitizePath") {
+        text = text.replace(&format!("{{ {KEEPS_QUERIES} }}"), &format!("{{ {KEEPS_QUERIES}, {KEEPS_PATHS} }}"));
+    }
+    if has_raw_paths && text.matches(KEEPS_PATHS).count() < 2 {
+        return Err(Failure::Refused(format!(
+            "the proxy's template was edited, so add `http: {{ {KEEPS_PATHS} }}` to both of its entry points yourself, and \
+             `raw_paths = true` to its `proxy`; see: cairn job export {PROXY_JOB}"
+        )));
+    }
+    if !text.contains("encodeQuerySemicolons") {
+        tell!(
+            "warning: the proxy turns a semicolon in a query into &; add `http: {{ {KEEPS_QUERIES} }}` to its entry points"
+        );
+    }
+    Ok(text)
 }
 
 impl Options {
@@ -187,6 +218,24 @@ impl Options {
             set(&mut file, "image", "entrypoint", Vec::<String>::new());
         }
         set(&mut file, "proxy", "address", &*listeners.address);
+        let had_raw_paths = file["proxy"].get("raw_paths") == Some(&true.into());
+        let routes = client.list_routes().await?.routes;
+        let raw = routes.iter().flat_map(|status| &status.claim).find(|claim| claim.has_raw_path);
+        let has_raw_paths = self.raw_paths.unwrap_or(had_raw_paths || raw.is_some());
+        if !has_raw_paths && let Some(claim) = raw {
+            return Err(Failure::Refused(format!(
+                "job {} has a route with raw_path; deploy it without that first",
+                claim.job
+            )));
+        }
+        if has_raw_paths && !had_raw_paths {
+            tell!("warning: with raw paths, the other routes answer 404 for a path that has a segment . or ..");
+        }
+        set(&mut file, "proxy", "raw_paths", has_raw_paths);
+        let template = file.get_mut("template").and_then(|all| all.get_mut("traefik.yml")?.get_mut("text"));
+        if let Some(Value::String(text)) = template {
+            *text = with_settings(text, has_raw_paths)?;
+        }
         for entry in file["ports"].as_array_mut().into_iter().flatten() {
             for (name, number) in ["http", "https"].into_iter().zip(listeners.ports) {
                 if let Some(value) = entry.get_mut(name) {
@@ -242,4 +291,22 @@ async fn warn_without_sealing_key(client: &Client) -> Result<(), Failure> {
         );
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_released_template_gets_the_new_settings() {
+        let file: Table = JOB.parse().unwrap();
+        let current = file["template"]["traefik.yml"]["text"].as_str().unwrap();
+        let released = current.replace(" http: { encodeQuerySemicolons: true },", "");
+        assert_eq!(with_settings(&released, false).ok().unwrap(), current);
+        let raw = with_settings(&released, true).ok().unwrap();
+        assert_eq!(raw.matches("http: { encodeQuerySemicolons: true, sanitizePath: false }").count(), 2);
+        assert_eq!(with_settings(&raw, true).ok().unwrap(), raw);
+        assert_eq!(with_settings(&raw, false).ok().unwrap(), current);
+        assert!(with_settings("entryPoints: {}", true).is_err());
+    }
 }

@@ -36,7 +36,8 @@ fn explain(web: &Web, error: Error) -> IssuerError {
                 Some("accountDoesNotExist") => Outcome::AccountLost,
                 // A former leader may have finalized the order at the same moment.
                 Some("badNonce" | "rateLimited" | "serverInternal" | "orderNotReady") => Outcome::Unknown,
-                _ if problem.status.is_some_and(|status| status >= 500) => Outcome::Unknown,
+                // Let's Encrypt answers 404 for what it has just created, while its replicas lag.
+                _ if matches!(problem.status, Some(404 | 408 | 429 | 500..)) => Outcome::Unknown,
                 _ => Outcome::Refused,
             };
             (outcome, quote(problem))
@@ -114,12 +115,16 @@ impl Issuer for Acme {
         key: &str,
     ) -> Result<Option<String>, IssuerError> {
         let web = Web::new(account.settings)?;
-        let failed = |error| explain(&web, error);
+        // Only the order's own status ends it. The CA may have issued the certificate, and issues few for a host.
+        let failed = |error| match explain(&web, error) {
+            error @ IssuerError { outcome: Outcome::Refused, .. } => IssuerError { outcome: Outcome::Unknown, ..error },
+            error => error,
+        };
         let mut order = log_in(&web, account).await?.order(url.into()).await.map_err(failed)?;
         match order.state().status {
             OrderStatus::Ready => {
                 let request = signing_request(host, key).map_err(|error| IssuerError::new(Outcome::Refused, error))?;
-                order.finalize_csr(&request).await.map_err(failed)?;
+                order.finalize_csr(&request).await.map_err(|error| explain(&web, error))?;
             }
             OrderStatus::Pending | OrderStatus::Processing => {}
             OrderStatus::Valid => return order.certificate().await.map_err(failed),

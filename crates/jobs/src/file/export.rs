@@ -151,13 +151,14 @@ fn of_restart(restart: i32) -> Option<&'static str> {
     }
 }
 
-fn of_route(Route { hosts, path, port, is_plain, certificate }: Route) -> Value {
+fn of_route(Route { hosts, path, port, is_plain, certificate, has_raw_path }: Route) -> Value {
     keys()
         .set("hosts", hosts)
         .set("path", path)
         .set("port", port)
         .some("tls", is_plain.then_some(false))
         .set("certificate", certificate)
+        .set("raw_path", has_raw_path)
         .into()
 }
 
@@ -288,7 +289,7 @@ fn of_options(options: TaskOptions) -> Keys {
         .set("volumes", volumes)
         .set("volumes_of", volumes_of)
         .set("more_volumes", Table::from_iter(more_volumes.into_iter().map(|it| (it.name, it.owner.into()))))
-        .some("proxy", proxy.map(|it| keys().set("address", it.address)))
+        .some("proxy", proxy.map(|it| keys().set("address", it.address).set("raw_paths", it.has_raw_paths)))
         .some("capture", capture.map(of_capture))
         .and(scheduling.and_then(|rules| Table::try_from(placement::json(&rules)).ok()).map(Keys))
         .some("network", network.map(of_network))

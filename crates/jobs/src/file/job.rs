@@ -275,7 +275,7 @@ impl StepReader<'_> {
                 .collect(),
             capture: super::backup::read_capture(capture)?,
             templates,
-            proxy: proxy.map(|it| cairn_model::proto::v1::Proxy { address: it.address }),
+            proxy: proxy.map(|it| cairn_model::proto::v1::Proxy { address: it.address, has_raw_paths: it.raw_paths }),
             ..file.take_options(origin)?.unwrap_or_default()
         };
         let mut package = file.take_package(origin);

@@ -25,6 +25,8 @@ pub(super) struct RouteFile {
     tls: Option<bool>,
     /// Secret with a certificate chain and its key, in PEM. Default: the cluster orders one.
     certificate: String,
+    /// The service gets the path as it was sent, with `//` in it. Needs `cairn proxy enable --raw-paths`.
+    raw_path: bool,
 }
 
 /// Makes the job the cluster's proxy.
@@ -33,6 +35,8 @@ pub(super) struct RouteFile {
 pub(super) struct ProxyFile {
     /// IP address to listen on. Default: all.
     pub(super) address: String,
+    /// Its template sets Traefik's `sanitizePath` to false.
+    pub(super) raw_paths: bool,
 }
 
 /// The certificate authority.
@@ -66,13 +70,15 @@ fn read(value: Value) -> Result<Route, Fault> {
     if !value.is_table() {
         return Err(Fault::new(format!("route = {value}: write {{ hosts = [\"shop.example.org\"] }}")));
     }
-    let RouteFile { hosts, path, port, tls, certificate } = value.try_into().context(|| "read \"route\"".into())?;
+    let RouteFile { hosts, path, port, tls, certificate, raw_path } =
+        value.try_into().context(|| "read \"route\"".into())?;
     Ok(Route {
         hosts: hosts.iter().map(|host| host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase()).collect(),
         path: path.strip_suffix('/').unwrap_or(&path).into(),
         port: port.map(|port| port.as_str().map_or_else(|| port.to_string(), String::from)).unwrap_or_default(),
         is_plain: tls == Some(false),
         certificate,
+        has_raw_path: raw_path,
     })
 }
 

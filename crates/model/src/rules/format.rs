@@ -133,6 +133,8 @@ pub const VERSION_GATE: u32 = 10;
 pub const RUN_QUEUES: u32 = 10;
 /// The first format in which a job's old deployments have instances only as their runs need them.
 pub const DORMANT_DEPLOYMENTS: u32 = 10;
+/// The first format in which workers keep room for the proxy, namespaces have shares of the routes, and routes can have raw paths.
+pub const SHARED_PROXY: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

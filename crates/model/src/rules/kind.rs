@@ -242,6 +242,8 @@ fn of_job(put: &PutJob) -> u32 {
     match () {
         () if spec.backup.iter().any(|policy| address::has_placeholders(&policy.repository)) => format::REPOSITORIES,
         () if spec.backup.iter().any(|policy| !policy.group.is_empty()) => format::BACKUP_GROUPS,
+        () if super::route::of(spec).iter().any(|route| route.has_raw_path) => format::SHARED_PROXY,
+        () if options().any(super::route::has_raw_paths) => format::SHARED_PROXY,
         () if put.skips_backup || !put.port_homes.is_empty() => format::PLANNED_DEPLOYS,
         () if !put.deploy.is_empty() => format::DEPLOYS,
         () if !super::route::of(spec).is_empty() => format::ROUTES,

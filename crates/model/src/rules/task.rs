@@ -43,12 +43,15 @@ pub const ROUTES: u32 = 5;
 pub const PROJECTS: u32 = 5;
 /// The capability level for the maintenance of a repository, for accepting a new one, and for secrets in its address.
 pub const REPOSITORIES: u32 = 6;
+/// The capability level for a proxy with raw paths, or with more routes than fit an ordinary message.
+pub const SHARED_PROXY: u32 = 6;
 
 /// The capability level that a worker needs to run a task with these options.
 pub fn understanding(options: Option<&v1::TaskOptions>) -> u32 {
     match options {
         None => 0,
         Some(options) if options.backup.as_ref().is_some_and(super::backup::needs_repositories) => REPOSITORIES,
+        Some(options) if super::route::has_raw_paths(options) => SHARED_PROXY,
         Some(options) if options.capture.is_some() || options.backup.is_some() => BACKUPS,
         Some(options) if super::route::is_needed(options) => ROUTES,
         Some(options) if super::secret::used(options).next().is_some() => SECRETS,

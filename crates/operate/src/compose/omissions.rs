@@ -59,7 +59,7 @@ pub(super) fn keep_routes(progress: &dyn Progress, service: &mut Service, stored
     service.set("route", routes.iter().map(as_written).collect());
 }
 
-fn as_written(Route { hosts, path, port, is_plain, certificate }: &Route) -> Value {
+fn as_written(Route { hosts, path, port, is_plain, certificate, has_raw_path }: &Route) -> Value {
     let port = port.strip_prefix("route-").unwrap_or(port);
     json!({
         "hosts": hosts,
@@ -67,6 +67,7 @@ fn as_written(Route { hosts, path, port, is_plain, certificate }: &Route) -> Val
         "port": (!port.is_empty()).then_some(port),
         "tls": is_plain.then_some(false),
         "certificate": certificate,
+        "raw_path": has_raw_path,
     })
 }
 

@@ -125,8 +125,9 @@ fn restore_fields(spec: &v1::JobSpec, mut stored: v1::JobSpec, knows_format: u32
 }
 
 fn drop_format_10(command: &mut v1::Command) {
-    // Users may not set this, but a refusal may name the size of the command.
     let of_options = |options: &mut v1::TaskOptions| {
+        options.proxy.iter_mut().for_each(|proxy| proxy.has_raw_paths = false);
+        // Users may not set this, but a refusal may name the size of the command.
         if let Some(it) = &mut options.backup {
             (it.expected, it.accepts_repository, it.maintenance, it.newest) = Default::default();
             (it.mode, it.shares, it.volumes, it.backups, it.companions) = Default::default();
@@ -143,6 +144,8 @@ fn drop_format_10(command: &mut v1::Command) {
         Some(v1::command::Kind::PutJob(put)) => {
             put.skips_backup = false;
             put.port_homes.clear();
+            let services = put.spec.iter_mut().flat_map(|spec| &mut spec.service);
+            services.flat_map(|service| &mut service.routes).for_each(|route| route.has_raw_path = false);
             put.spec.iter_mut().flat_map(|spec| &mut spec.backup).for_each(|policy| policy.group.clear());
             let steps = put.spec.iter_mut().flat_map(|spec| &mut spec.steps);
             steps.flat_map(|step| &mut step.options).for_each(of_options);

@@ -156,6 +156,8 @@ pub(crate) fn change<'a>(
         Some(Change::Retry(host)) => return retry(apply, user, host),
         None => return Err(Fault::new("the log holds a change of routes that this version does not know")),
     }
+    // A grant takes its host from other namespaces' wildcards.
+    apply.head.route_changes += u64::from(apply.has(format::SHARED_PROXY));
     Ok(Ok(ChangeRoutesReply {}))
 }
 

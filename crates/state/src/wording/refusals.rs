@@ -57,6 +57,8 @@ codes! {
         => format!("the path {path} among those that this worker allows for namespace {namespace}");
     TooManyRoutes { count: u64, limit: u64 } = "too_many_routes", Reject::Conflict
         => format!("the cluster would have {count} routes; at most {limit}");
+    NoRawPaths { route: String } = "no_raw_paths", Reject::Conflict
+        => format!("{route} has raw_path, and the proxy cleans all paths; root can allow it: cairn proxy enable --raw-paths");
     ProxyNeedsRoot { job: &'a str } = "proxy_needs_root", Reject::Conflict
         => format!("only root may deploy {job}, because it gets the keys of all sites");
     NoCertificate { secret: String } = "no_certificate", Reject::Conflict

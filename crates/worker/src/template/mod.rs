@@ -113,9 +113,11 @@ pub(crate) fn render(
             if template.on_change() == OnChange::Restart { &mut rendered.fixed } else { &mut rendered.replaceable };
         files.push((template.name.clone(), text));
     }
-    if request.options.proxy.is_some() {
+    if let Some(proxy) = &request.options.proxy {
         let table = cairn_model::proto::v1::RoutingTable::decode(inputs.routes)?;
-        rendered.replaceable.push((traefik::FILE.into(), traefik::configuration(&table, &inputs.certificates, env)));
+        rendered
+            .replaceable
+            .push((traefik::FILE.into(), traefik::configuration(&table, &inputs.certificates, proxy, env)));
     }
     rendered.signalled_hash = signalled.digest();
     rendered.fixed_hash = fixed.digest();

@@ -125,6 +125,7 @@ pub fn claims(spec: &JobSpec) -> Vec<RouteClaim> {
             ports: vec![port.clone()],
             is_plain: route.is_plain || is_local(host) && certificate.is_empty(),
             certificate: certificate.clone(),
+            has_raw_path: route.has_raw_path,
             ..RouteClaim::default()
         }));
     }
@@ -145,6 +146,11 @@ pub fn port_claims(spec: &JobSpec) -> Vec<PortClaim> {
 pub fn is_needed(options: &TaskOptions) -> bool {
     let mut mappings = options.network.iter().flat_map(|network| &network.ports);
     options.proxy.is_some() || mappings.any(|mapping| mapping.is_everywhere || mapping.has_ipv6)
+}
+
+/// Whether a task is a proxy that leaves the cleaning of paths to the routes.
+pub fn has_raw_paths(options: &TaskOptions) -> bool {
+    options.proxy.as_ref().is_some_and(|proxy| proxy.has_raw_paths)
 }
 
 /// Checks a DNS name without a wildcard.

@@ -141,7 +141,10 @@ pub fn table(head: &Head, rows: &impl Read) -> Result<RoutingTable, Fault> {
             routes.push(target);
         }
     }
-    Ok(RoutingTable { routes, thumbprint: account(rows)?.thumbprint })
+    let wildcards = BTreeSet::from_iter(routes.iter().filter_map(|it| it.claim.as_ref()?.host.strip_prefix("*.")));
+    let mut grants = grants(rows)?;
+    grants.retain(|grant| grant.domain.split_once('.').is_some_and(|(_, parent)| wildcards.contains(parent)));
+    Ok(RoutingTable { routes, thumbprint: account(rows)?.thumbprint, grants })
 }
 
 /// The ports that are open on every worker, each with the workers that have an instance of its job.

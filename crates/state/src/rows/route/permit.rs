@@ -122,6 +122,11 @@ pub(crate) fn check_job(head: &Head, rows: &impl Read, spec: &JobSpec, is_root: 
         return Ok(Err(RefusalDetail::ProxyNeedsRoot { job: PROXY_JOB }));
     }
     let wanted = route::claims(spec);
+    if let Some(raw) = wanted.iter().find(|claim| claim.has_raw_path)
+        && super::proxy(rows)?.is_some_and(|(_, proxy)| !options_of(&proxy).is_some_and(route::has_raw_paths))
+    {
+        return Ok(Err(RefusalDetail::NoRawPaths { route: raw.name() }));
+    }
     if !wanted.is_empty() {
         let hosts = Hosts::read(head, rows, namespace::of(&spec.name), is_root)?;
         for claim in &wanted {
