@@ -11,16 +11,18 @@
 //! never runs faster than the CA's.
 //!
 //! The bounds stay below Let's Encrypt's: 5 failed validations of a host in an hour, and 300 orders in three hours.
+//! A namespace whose attempts keep failing gets only a part of the orders, so its wrong hosts delay no other's.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_model::error::Fault;
 use cairn_model::io::issuer::{IssuerError, Outcome};
-use cairn_model::limits::{CA_ERROR_BYTES_MAX, CERTIFICATES_MAX};
+use cairn_model::limits::{CA_ERROR_BYTES_MAX, CERTIFICATES_MAX, OLD_CERTIFICATES_MAX};
 use cairn_model::proto::v1::{AcmeAccount, AcmeSettings, CertificateFacts, CertificateOrder, Head};
 use cairn_model::rules::route::{ACCOUNT_SECRET, certificate_secret};
 use cairn_model::rules::task::cut;
+use cairn_model::rules::{format, namespace};
 use cairn_model::time::{ClusterTime, WallTime};
 use cairn_state::table::View;
 use cairn_state::{calendar, restore, route, secret};
@@ -33,11 +35,18 @@ const BACKOFF_MINUTES: [u64; 6] = [1, 5, 20, 60, 180, 360];
 const WINDOW_ATTEMPTS: usize = 4;
 const WINDOW_MS: u64 = 65 * MINUTE_MS;
 /// All hosts together get one order a minute, after this many at once.
-const BURST: u64 = 60;
+const BURST: u64 = 90;
+/// A namespace is failing from this many attempts in the window without a success. It leaves the rest of the burst, and of
+/// the running orders, to the others.
+const FAILING_ATTEMPTS: usize = 10;
+const FAILING_BURST: u64 = 30;
+const FAILING_RUNNING_MAX: usize = 4;
 /// An order without a verdict is given up after this many attempts, which take hours.
 const ORDER_ATTEMPTS: u32 = 6;
 /// Orders that are polled at the same time.
-const RUNNING_MAX: usize = 8;
+const RUNNING_MAX: usize = 12;
+/// Those of one namespace. A validation of a wrong host may take long to fail.
+const NAMESPACE_RUNNING_MAX: usize = 8;
 /// How long one attempt polls its order.
 const POLL_MAX_MS: u64 = 5 * MINUTE_MS;
 /// The longest pause that a CA can ask for.
@@ -55,6 +64,18 @@ pub struct Agenda {
     pub due: Vec<CertificateOrder>,
     /// An order that is to be deleted with its secrets.
     pub obsolete: Option<CertificateOrder>,
+    /// The namespace of each host.
+    owners: BTreeMap<String, String>,
+    /// Of the namespaces that have due hosts.
+    demands: BTreeMap<String, Demand>,
+}
+
+/// What one namespace asks of the CA. The least goes first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Demand {
+    /// Its attempts in the window that have not brought a certificate, up to [`FAILING_ATTEMPTS`].
+    attempts: usize,
+    hosts: usize,
 }
 
 /// A certificate is renewed after two thirds of its life.
@@ -111,10 +132,10 @@ impl Agenda {
             return Ok(None);
         };
         let account = route::account(rows)?;
-        let hosts =
-            BTreeSet::from_iter(route::claims(rows)?.into_iter().filter(|it| it.is_ordered()).map(|it| it.host));
+        let ordered = route::claims(rows)?.into_iter().filter(|it| it.is_ordered());
+        let owners = BTreeMap::from_iter(ordered.map(|it| (it.host, namespace::of(&it.job).to_owned())));
         let mut due = Vec::new();
-        for host in &hosts {
+        for host in owners.keys() {
             let mut order = route::order(rows, host)?;
             let facts = route::certificate(rows, &certificate_secret(host))?;
             if !is_due(&order, facts.as_ref(), &settings, today) {
@@ -127,22 +148,52 @@ impl Agenda {
             }
             due.push(order);
         }
-        // Hosts with wrong DNS must not use up the orders that a renewal needs.
-        due.sort_by_key(|order| (order.issued_by.is_empty(), order.attempts));
         if !due.is_empty()
             && let Some(registration) = registration(rows, &settings)?
         {
             due = vec![registration];
         }
-        Ok(Some(Self { settings, account, due, obsolete: obsolete(rows, &hosts, now, today)? }))
+        let kept_max = if head.format < format::SHARED_PROXY { OLD_CERTIFICATES_MAX } else { CERTIFICATES_MAX };
+        let obsolete = obsolete(rows, &owners, kept_max, now, today)?;
+        let mut agenda = Self { settings, account, due, obsolete, owners, demands: BTreeMap::new() };
+        agenda.rank(now);
+        Ok(Some(agenda))
+    }
+
+    /// Sorts the due hosts by their namespaces' demands. Within a namespace, wrong hosts must not delay a renewal.
+    fn rank(&mut self, now: ClusterTime) {
+        let mut due = std::mem::take(&mut self.due);
+        self.demands.clear();
+        for order in &due {
+            let recent = order.tried_ms.iter().filter(|tried| now.0 < *tried + WINDOW_MS).count();
+            self.add_demand(&order.host, Demand { attempts: recent, hosts: 1 });
+        }
+        due.sort_by_cached_key(|order| (self.demand(order), order.issued_by.is_empty(), order.attempts));
+        self.due = due;
+    }
+
+    fn add_demand(&mut self, host: &str, more: Demand) {
+        let Some(owner) = self.owners.get(host) else { return };
+        let demand = self.demands.entry(owner.clone()).or_default();
+        demand.attempts = (demand.attempts + more.attempts).min(FAILING_ATTEMPTS);
+        demand.hosts += more.hosts;
+    }
+
+    fn demand(&self, order: &CertificateOrder) -> Demand {
+        self.owners.get(&order.host).and_then(|owner| self.demands.get(owner)).copied().unwrap_or_default()
     }
 
     /// Whether an order may have an attempt now, apart from its backoff.
     pub fn is_allowed(&self, order: &CertificateOrder, now: ClusterTime) -> bool {
-        !order.is_running
-            && now >= allowed_from(order)
-            && self.account.spent_until_ms < now.0 + BURST * MINUTE_MS
-            && self.due.iter().filter(|other| other.is_running).count() < RUNNING_MAX
+        let is_failing = self.demand(order).attempts >= FAILING_ATTEMPTS;
+        let (burst, running_max) = if is_failing { (FAILING_BURST, FAILING_RUNNING_MAX) } else { (BURST, RUNNING_MAX) };
+        if order.is_running || now < allowed_from(order) || self.account.spent_until_ms >= now.0 + burst * MINUTE_MS {
+            return false;
+        }
+        let running =
+            Vec::from_iter(self.due.iter().filter(|other| other.is_running).map(|it| self.owners.get(&it.host)));
+        let own = self.owners.get(&order.host);
+        running.len() < running_max && running.iter().filter(|owner| **owner == own).count() < NAMESPACE_RUNNING_MAX
     }
 
     /// Counts an attempt. This must be committed before the CA is called.
@@ -150,6 +201,7 @@ impl Agenda {
         let backoff = BACKOFF_MINUTES[(order.attempts as usize).min(BACKOFF_MINUTES.len() - 1)];
         order.not_before_ms = now.0 + backoff * MINUTE_MS;
         order.attempts += 1;
+        self.add_demand(&order.host, Demand { attempts: 1, hosts: 0 });
         order.tried_ms.push(now.0);
         order.tried_ms.drain(..order.tried_ms.len().saturating_sub(WINDOW_ATTEMPTS));
         order.was_unreachable = !is_reachable;
@@ -188,12 +240,13 @@ impl Agenda {
 /// have expired, or the space is needed.
 fn obsolete(
     rows: &View,
-    hosts: &BTreeSet<String>,
+    hosts: &BTreeMap<String, String>,
+    kept_max: usize,
     now: ClusterTime,
     today: WallTime,
 ) -> Result<Option<CertificateOrder>, Fault> {
     let mut unused = Vec::new();
-    for order in route::orders(rows)?.into_iter().filter(|it| !it.host.is_empty() && !hosts.contains(&it.host)) {
+    for order in route::orders(rows)?.into_iter().filter(|it| !it.host.is_empty() && !hosts.contains_key(&it.host)) {
         let expires_ms = route::certificate(rows, &certificate_secret(&order.host))?.map_or(0, |it| it.not_after_ms);
         let last_ms = next_attempt(&order).0.max(order.tried_ms.last().copied().unwrap_or(0));
         if today.0 > expires_ms && now.0 > last_ms + WINDOW_MS {
@@ -201,7 +254,7 @@ fn obsolete(
         }
         unused.push((expires_ms, order));
     }
-    if hosts.len() + unused.len() <= CERTIFICATES_MAX {
+    if hosts.len() + unused.len() <= kept_max {
         return Ok(None);
     }
     Ok(unused.into_iter().min_by_key(|(expires_ms, _)| *expires_ms).map(|(_, order)| order))
@@ -211,27 +264,47 @@ fn obsolete(
 mod tests {
     use super::*;
 
-    /// The minutes of all attempts in three hours, if operators ask for retries all the time.
-    fn attempts(hosts: usize) -> Vec<u64> {
-        let mut agenda =
-            Agenda { settings: Default::default(), account: Default::default(), due: vec![], obsolete: None };
-        let mut orders = vec![CertificateOrder::default(); hosts];
-        let mut minutes = Vec::new();
+    /// Three hours in which operators ask for retries all the time. Each team has its hosts from a minute on, and only
+    /// those of `right` get certificates. Returns the minute and the team of each attempt.
+    fn attempts(teams: &[(&'static str, u64, usize)]) -> Vec<(u64, String)> {
+        let (settings, account, due, obsolete, owners, demands) = Default::default();
+        let mut agenda = Agenda { settings, account, due, obsolete, owners, demands };
+        let mut attempts = Vec::new();
         for now in (0..180 * MINUTE_MS).step_by(10_000).map(ClusterTime) {
-            for order in &mut orders {
-                if agenda.is_allowed(order, now) {
-                    agenda.begin(order, now, false);
-                    agenda.fail(order, &IssuerError::new(Outcome::Refused, "no such host"), now);
-                    minutes.push(now.0 / MINUTE_MS);
+            for (team, _, hosts) in teams.iter().filter(|(_, minute, _)| minute * MINUTE_MS == now.0) {
+                for host in (0..*hosts).map(|number| format!("{number}.{team}")) {
+                    agenda.owners.insert(host.clone(), (*team).into());
+                    agenda.due.push(CertificateOrder { host, ..Default::default() });
                 }
             }
+            agenda.rank(now);
+            for mut order in std::mem::take(&mut agenda.due) {
+                let team = agenda.owners[&order.host].clone();
+                if agenda.is_allowed(&order, now) {
+                    agenda.begin(&mut order, now, false);
+                    agenda.fail(&mut order, &IssuerError::new(Outcome::Refused, "no such host"), now);
+                    attempts.push((now.0 / MINUTE_MS, team.clone()));
+                    if team == "right" {
+                        continue;
+                    }
+                }
+                agenda.due.push(order);
+            }
         }
-        minutes
+        attempts
     }
 
     #[test]
     fn retries_stay_within_the_rate_limits() {
-        assert_eq!(attempts(1), [0, 0, 0, 0, 65, 65, 65, 65, 130, 130, 130, 130]);
-        assert_eq!(attempts(250).len(), 240);
+        let minutes = Vec::from_iter(attempts(&[("wrong", 0, 1)]).into_iter().map(|(minute, _)| minute));
+        assert_eq!(minutes, [0, 0, 0, 0, 65, 65, 65, 65, 130, 130, 130, 130]);
+        assert_eq!(attempts(&[("wrong", 0, 250), ("right", 5, 400)]).len(), 270);
+    }
+
+    #[test]
+    fn wrong_hosts_delay_no_other_team() {
+        let attempts = attempts(&[("wrong", 0, 200), ("worse", 0, 200), ("right", 30, 50)]);
+        let minutes = Vec::from_iter(attempts.iter().filter(|(_, team)| team == "right").map(|(minute, _)| *minute));
+        assert_eq!(minutes, [30; 50]);
     }
 }

@@ -19,6 +19,36 @@ fn a_refusal_quotes_a_bounded_part_of_its_command() {
     assert!(bytes(NEWEST) < REFUSAL_BYTES_MAX + 16);
 }
 
+#[test]
+fn no_namespace_takes_all_routes() {
+    let mut cluster = Cluster::new(NEWEST);
+    for (name, share) in [("a", 10), ("b", 100), ("c", 100)] {
+        let store_quota = Some(StoreQuota { share_percent: Some(share), ..Default::default() });
+        let row = Namespace { store_quota, ..Namespace::new(name) };
+        cluster.execute(Kind::ChangeAccess(ChangeAccess { change: Some(change_access::Change::CreateNamespace(row)) }));
+    }
+    // Deploys jobs of 25 hosts until one is refused, and returns the routes so far with the reason.
+    let mut fill = |within: &str| {
+        for job in 0.. {
+            let hosts = Vec::from_iter((0..25).map(|number| format!("{number}.{job}.{within}.test")));
+            let service = Some(Service { routes: vec![Route { hosts, ..Default::default() }], ..Default::default() });
+            let task = Some(TaskSpec { command: vec!["web".into()], ..Default::default() });
+            let options =
+                Some(TaskOptions { ports: vec![Port { name: "http".into(), number: 0 }], ..Default::default() });
+            let steps = vec![JobStep { task, options, ..Default::default() }];
+            let spec = Some(JobSpec { name: format!("{within}:web{job}"), service, steps, ..Default::default() });
+            if let reply::Kind::Rejection(it) = cluster.execute(Kind::PutJob(PutJob { spec, ..Default::default() })) {
+                return format!("{} {}", 25 * job, cairn_state::command::reject(&it).unwrap());
+            }
+        }
+        unreachable!()
+    };
+    let [small, large, last] = ["a", "b", "c"].map(&mut fill);
+    assert!(small.starts_with("250 ") && small.contains("its share is 250"), "{small}");
+    assert!(large.starts_with("2000 ") && large.contains("one namespace has at most 2000"), "{large}");
+    assert!(last.starts_with("250 ") && last.contains("the cluster would have 2525 routes"), "{last}");
+}
+
 /// Adds a namespace whose deployers have the service of its name.
 fn add_team(cluster: &mut Cluster, name: &str) {
     let (key, end) = cairn_state::workflow::paths(name);

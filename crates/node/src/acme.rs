@@ -6,7 +6,7 @@
 //! cannot; it only starts one early, as when the host's DNS has been corrected.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use cairn_control::certificates::{Agenda, USELESS_PAUSE, is_overdue, next_attempt, renewal_time};
@@ -23,6 +23,7 @@ use cairn_state::auth::ROOT;
 use cairn_state::secret::Opened;
 use cairn_state::{calendar, command};
 use futures_util::future::join_all;
+use tokio::sync::Notify;
 
 const PERIOD: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,23 +36,86 @@ const PROPAGATION: Duration = Duration::from_secs(10);
 const URL_BYTES_MAX: usize = 1_000;
 
 /// What this leader has seen of a host that needs a certificate.
+#[derive(Clone, Copy)]
 struct Probe {
     first_at: Monotonic,
     next_at: Monotonic,
     is_reachable: bool,
 }
 
+/// The hosts that need a certificate, and the thumbprint that their proxies are to answer with.
+#[derive(Default)]
+struct Probes {
+    hosts: Mutex<(BTreeMap<String, Probe>, String)>,
+    wanted: Notify,
+}
+
 pub(crate) async fn run(server: Arc<Server>, issuer: Arc<dyn Issuer>) -> Result<(), Fault> {
-    let mut probes = BTreeMap::new();
-    loop {
-        server.io.clock.sleep(PERIOD).await;
-        let agenda = match server.raft.leader_time() {
-            Some((_, now)) => server.reader.shared_view().and_then(|view| Agenda::read(&view.0, &view.1, now))?,
-            None => None,
-        };
-        match agenda {
-            Some(agenda) => Pass { server: &server, issuer: &*issuer, agenda, is_stale: false }.run(&mut probes).await,
-            None => probes.clear(),
+    let probes = Probes::default();
+    let order = async {
+        loop {
+            server.io.clock.sleep(PERIOD).await;
+            let agenda = match server.raft.leader_time() {
+                Some((_, now)) => server.reader.shared_view().and_then(|view| Agenda::read(&view.0, &view.1, now))?,
+                None => None,
+            };
+            probes.follow(agenda.as_ref(), server.io.clock.now());
+            if let Some(agenda) = agenda {
+                Pass { server: &server, issuer: &*issuer, agenda, is_stale: false }.run(&probes).await;
+            }
+        }
+    };
+    // The probe of a wrong host takes seconds, which no other host's order must wait for.
+    tokio::select! {
+        biased;
+        result = order => result,
+        () = probes.run(&server, &*issuer) => Ok(()),
+    }
+}
+
+impl Probes {
+    fn lock(&self) -> MutexGuard<'_, (BTreeMap<String, Probe>, String)> {
+        self.hosts.lock().expect("no code panics while it holds the probes")
+    }
+
+    fn follow(&self, agenda: Option<&Agenda>, now: Monotonic) {
+        let (hosts, thumbprint) = &mut *self.lock();
+        let mut before = std::mem::take(hosts);
+        let Some(Agenda { due, account, .. }) = agenda else { return };
+        thumbprint.clone_from(&account.thumbprint);
+        for order in due {
+            // The registration has no host to reach.
+            let new = Probe { first_at: now, next_at: now, is_reachable: order.host.is_empty() };
+            hosts.insert(order.host.clone(), before.remove(&order.host).unwrap_or(new));
+        }
+        if !hosts.is_empty() {
+            self.wanted.notify_one();
+        }
+    }
+
+    /// Never returns.
+    async fn run(&self, server: &Server, issuer: &dyn Issuer) {
+        let clock = &server.io.clock;
+        loop {
+            self.wanted.notified().await;
+            let now = clock.now();
+            let (hosts, thumbprint) = self.lock().clone();
+            let mut waiting =
+                Vec::from_iter(hosts.iter().filter(|(host, probe)| !host.is_empty() && now >= probe.next_at));
+            // The first order of a new host waits for its probe.
+            waiting.sort_by_key(|(_, probe)| (now >= probe.first_at + PROPAGATION, probe.next_at));
+            let mut calls = Vec::new();
+            for (host, _) in waiting.into_iter().take(PROBES_MAX) {
+                let answer = clock.timeout(PROBE_TIMEOUT, issuer.is_reachable(host, &thumbprint));
+                calls.push(async move {
+                    let is_reachable = answer.await == Ok(true);
+                    if let Some(probe) = self.lock().0.get_mut(host) {
+                        probe.is_reachable = is_reachable;
+                        probe.next_at = if now < probe.first_at + PROPAGATION { now } else { now + PROBE_PERIOD };
+                    }
+                });
+            }
+            join_all(calls).await;
         }
     }
 }
@@ -70,19 +134,18 @@ fn deletion(name: String) -> ChangeSecret {
 }
 
 impl Pass<'_> {
-    async fn run(mut self, probes: &mut BTreeMap<String, Probe>) {
+    async fn run(mut self, probes: &Probes) {
         if let Some(order) = self.agenda.obsolete.take() {
             let secrets = [certificate_secret(&order.host), order_secret(&order.host)].map(deletion).into();
             return self.propose(PutOrder { order: Some(order), forgets: true, secrets, account: None }).await;
         }
-        self.probe(probes).await;
         for at in 0..self.agenda.due.len() {
             let mut order = self.agenda.due[at].clone();
+            let probe = probes.lock().0[&order.host];
             let result = if order.is_running {
                 self.advance(&mut order).await
-            } else if self.is_ready(&order, &probes[&order.host]) {
-                let is_reachable = probes[&order.host].is_reachable;
-                self.begin(&mut order, is_reachable).await
+            } else if self.is_ready(&order, &probe) {
+                self.begin(&mut order, probe.is_reachable).await
             } else {
                 continue;
             };
@@ -100,30 +163,6 @@ impl Pass<'_> {
 
     fn now(&self) -> ClusterTime {
         self.server.raft.cluster_time()
-    }
-
-    async fn probe(&self, probes: &mut BTreeMap<String, Probe>) {
-        let Agenda { due, account, .. } = &self.agenda;
-        let clock = &self.server.io.clock;
-        let now = clock.now();
-        probes.retain(|host, _| due.iter().any(|order| order.host == *host));
-        for order in due {
-            // The registration has no host to reach.
-            let is_reachable = order.host.is_empty();
-            probes.entry(order.host.clone()).or_insert(Probe { first_at: now, next_at: now, is_reachable });
-        }
-        let mut waiting =
-            Vec::from_iter(probes.iter_mut().filter(|(host, probe)| !host.is_empty() && now >= probe.next_at));
-        waiting.sort_by_key(|(_, probe)| probe.next_at);
-        let mut calls = Vec::new();
-        for (host, probe) in waiting.into_iter().take(PROBES_MAX) {
-            calls.push(async move {
-                let answer = clock.timeout(PROBE_TIMEOUT, self.issuer.is_reachable(host, &account.thumbprint)).await;
-                probe.is_reachable = answer == Ok(true);
-                probe.next_at = if now < probe.first_at + PROPAGATION { now } else { now + PROBE_PERIOD };
-            });
-        }
-        join_all(calls).await;
     }
 
     fn is_ready(&self, order: &CertificateOrder, probe: &Probe) -> bool {

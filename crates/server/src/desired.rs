@@ -171,10 +171,11 @@ pub fn supply(head: &v1::Head, rows: &View, keyring: &Keyring, task: &mut v1::Ta
         task.local_restart = local_restart(rows, task)?.into();
     }
     template::supply(&Store::of(head, rows), &open, task)?;
+    let worker = NodeId(task.attempts.last().map_or(0, |attempt| attempt.worker));
     if task.options.as_ref().is_some_and(|options| options.proxy.is_some())
         && let Some(inputs) = &mut task.inputs
     {
-        keyring.proxy_inputs.add_to(inputs, head, rows, keyring)?;
+        keyring.proxy_inputs.add_to(inputs, head, rows, keyring, worker)?;
     }
     Ok(())
 }

@@ -8,15 +8,18 @@ use cairn_control::routes::Routes;
 use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::io::issuer::Issuer;
+use cairn_model::limits::MESSAGE_BYTES_MAX;
 use cairn_model::proto::v1::{ForwardedPort, Head, ListRoutesReply, RoutingTable, SecretRow, TemplateInputs};
 use cairn_model::rules::namespace;
 use cairn_model::rules::route::covers;
+use cairn_model::rules::task::SHARED_PROXY;
 use cairn_model::wire::Wire as _;
 use cairn_state::auth::Rights;
 use cairn_state::kv::NoAnswer;
 use cairn_state::secret::Opened;
 use cairn_state::table::View;
-use cairn_state::{calendar, route};
+use cairn_state::{calendar, route, worker};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Server;
 use crate::listing::visibility;
@@ -25,6 +28,8 @@ use crate::secrets::Keyring;
 
 /// The inputs are computed at least this often, in cluster time: no counter covers the addresses of workers.
 const REFRESH_MS: u64 = 5_000;
+/// What fits the message of a worker before 0.6, beside the rest of the proxy's task.
+const OLD_WORKER_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 1024 * 1024;
 
 /// The last inputs of the proxy. Each of its workers asks for them after every entry.
 #[derive(Default)]
@@ -37,6 +42,8 @@ struct Cached {
     /// By the revisions of their secrets.
     certificates: BTreeMap<u64, Bytes>,
     error: String,
+    hash: u64,
+    bytes: usize,
 }
 
 impl ProxyInputs {
@@ -46,6 +53,7 @@ impl ProxyInputs {
         head: &Head,
         rows: &View,
         keyring: &Keyring,
+        worker: NodeId,
     ) -> Result<(), Fault> {
         let cached = &mut *self.0.lock().expect("no code panics while it holds the routes");
         let stamp = Some([head.route_changes, head.secret_changes, head.cluster_time_ms / REFRESH_MS]);
@@ -62,8 +70,19 @@ impl ProxyInputs {
                     Opened::Absent => {}
                 }
             }
+            let revisions = Vec::from_iter(next.certificates.keys().flat_map(|revision| revision.to_le_bytes()));
+            next.hash = xxh3_64(&[&next.routes[..], &revisions].concat()).max(1);
+            next.bytes = next.routes.len() + next.certificates.values().map(Bytes::len).sum::<usize>();
             *cached = next;
         }
+        // A message that is too large for a worker would end its stream, and with it all of its tasks.
+        if cached.bytes > OLD_WORKER_BYTES_MAX
+            && worker::find(rows, worker)?.is_some_and(|it| it.understands < SHARED_PROXY)
+        {
+            inputs.error = format!("the routes and certificates have {} bytes; upgrade worker {worker}", cached.bytes);
+            return Ok(());
+        }
+        inputs.proxy_hash = cached.hash;
         inputs.routes = cached.routes.clone();
         // Of two certificates with the same names, Traefik takes the first.
         inputs.certificates = cached.certificates.values().rev().cloned().collect();

@@ -81,3 +81,13 @@ pub(super) fn check(templates: &[Template], has_image: bool) -> Result<(), Rejec
     }
     Ok(())
 }
+
+/// A hash that changes when the inputs do.
+pub fn hash_of(inputs: &crate::proto::v1::TemplateInputs) -> u64 {
+    let mut inputs = inputs.clone();
+    if inputs.proxy_hash != 0 {
+        inputs.routes.clear();
+        inputs.certificates.clear();
+    }
+    xxhash_rust::xxh3::xxh3_64(&crate::wire::Wire::encode_to_vec(&inputs))
+}

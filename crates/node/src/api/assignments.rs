@@ -330,7 +330,9 @@ impl Watching {
             desired::supply(head, rows, &self.server.keyring(), &mut row).map_err(internal)?;
             self.volatile.extend(desired::is_volatile(&row).then_some(task));
             self.networked.extend(network::interface(&row).map(|_| task));
-            let hash = xxh3_64(&row.encode_to_vec());
+            let inputs = row.inputs.take();
+            let hash = xxh3_64(&row.encode_to_vec()) ^ inputs.as_ref().map_or(0, cairn_model::rules::template::hash_of);
+            row.inputs = inputs;
             if self.sent.insert(task, hash) != Some(hash) {
                 self.parts.push_back(WatchReply { kind: Some(Kind::Task(row)) });
             }

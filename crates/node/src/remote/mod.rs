@@ -21,8 +21,8 @@ use cairn_model::headers;
 use cairn_model::ids::{Address, Index, NodeId, TaskId, Token};
 use cairn_model::io::{Channel, Io, bearer, presenting};
 use cairn_model::limits::{
-    CLOCK_SKEW_MAX, MEMBERS_MAX, MESSAGE_BYTES_MAX, RECONNECT_PAUSE_MIN, REQUEST_TIMEOUT, TASKS_LIVE_MAX,
-    WATCH_PATIENCE, WATCH_PERIOD, WATCH_PERIOD_MAX, WORKER_ATTEMPT,
+    CLOCK_SKEW_MAX, MEMBERS_MAX, RECONNECT_PAUSE_MIN, REQUEST_TIMEOUT, TASKS_LIVE_MAX, WATCH_PATIENCE, WATCH_PERIOD,
+    WATCH_PERIOD_MAX, WORKER_ATTEMPT, WORKER_MESSAGE_BYTES_MAX,
 };
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::work_client::WorkClient;
@@ -320,7 +320,8 @@ impl Remote {
     async fn watch(&self, server: &Address) -> Status {
         let clock = &self.io.clock;
         let (asks, outgoing) = mpsc::channel(1);
-        let mut client = WorkClient::new(self.io.network.connect(server)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let mut client =
+            WorkClient::new(self.io.network.connect(server)).max_decoding_message_size(WORKER_MESSAGE_BYTES_MAX);
         let mut question = Question::ask(self, &asks);
         let call = client.watch(Request::new(ReceiverStream::new(outgoing)));
         let mut replies = match clock.deadline(question.due, call).await {

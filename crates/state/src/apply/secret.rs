@@ -3,10 +3,14 @@
 use std::ops::ControlFlow;
 
 use cairn_model::error::Fault;
-use cairn_model::limits::{NAMESPACE_SECRETS_BYTES_MAX, NAMESPACE_SECRETS_MAX};
+use cairn_model::limits::{
+    NAMESPACE_SECRETS_BYTES_MAX, NAMESPACE_SECRETS_MAX, PROXY_SECRETS_BYTES_MAX, PROXY_SECRETS_MAX,
+};
 use cairn_model::proto::v1::change_secret::Verb;
 use cairn_model::proto::v1::{CertificateFacts, ChangeSecret, ChangeSecretReply, SealedValue, SecretRow};
+use cairn_model::rules::format;
 use cairn_model::rules::namespace;
+use cairn_model::rules::route::PROXY_NAMESPACE;
 
 use crate::apply::Apply;
 use crate::rows::calendar;
@@ -46,12 +50,17 @@ fn set<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret, value: &SealedValue
     let (namespace, name) = namespace::split(secret);
     let mut others = list(&apply.rows, namespace)?;
     others.retain(|row| namespace::split(&row.name).1 != name);
-    if others.len() as u64 >= NAMESPACE_SECRETS_MAX {
-        return Ok(Err(RefusalDetail::TooManySecrets { namespace, limit: NAMESPACE_SECRETS_MAX }));
+    let (count_max, bytes_max) = if namespace == PROXY_NAMESPACE && apply.has(format::SHARED_PROXY) {
+        (PROXY_SECRETS_MAX, PROXY_SECRETS_BYTES_MAX)
+    } else {
+        (NAMESPACE_SECRETS_MAX, NAMESPACE_SECRETS_BYTES_MAX)
+    };
+    if others.len() as u64 >= count_max {
+        return Ok(Err(RefusalDetail::TooManySecrets { namespace, limit: count_max }));
     }
     let bytes = others.iter().map(|row| row.sealed_bytes).sum::<u64>() + value.sealed.len() as u64;
-    if bytes > NAMESPACE_SECRETS_BYTES_MAX {
-        return Ok(Err(RefusalDetail::SecretsTooLarge { namespace, bytes, limit: NAMESPACE_SECRETS_BYTES_MAX }));
+    if bytes > bytes_max {
+        return Ok(Err(RefusalDetail::SecretsTooLarge { namespace, bytes, limit: bytes_max }));
     }
     let now = calendar::now(&apply.head).unwrap_or_default();
     store(apply, secret, value, now.0, request.certificate.clone()).map(Ok)

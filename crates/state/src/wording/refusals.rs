@@ -57,6 +57,13 @@ codes! {
         => format!("the path {path} among those that this worker allows for namespace {namespace}");
     TooManyRoutes { count: u64, limit: u64 } = "too_many_routes", Reject::Conflict
         => format!("the cluster would have {count} routes; at most {limit}");
+    RoutesNeedUpgrade { count: u64, limit: u64, worker: u64 } = "routes_need_upgrade", Reject::Conflict
+        => format!("the cluster would have {count} routes; at most {limit} until worker {worker}, which has a proxy, is upgraded");
+    RouteShareExceeded { namespace: String, what: &'a str, count: u64, limit: u64 } = "route_share_exceeded", Reject::Conflict
+        => format!("namespace {namespace} would have {count} {what}, and its share is {limit}; root can raise it: \
+                    cairn namespace update {namespace} --share PERCENT");
+    RoutesOfOneNamespace { namespace: String, what: &'a str, count: u64, limit: u64 } = "routes_of_one_namespace", Reject::Conflict
+        => format!("namespace {namespace} would have {count} {what}; one namespace has at most {limit}, so that others can have some");
     NoRawPaths { route: String } = "no_raw_paths", Reject::Conflict
         => format!("{route} has raw_path, and the proxy cleans all paths; root can allow it: cairn proxy enable --raw-paths");
     ProxyNeedsRoot { job: &'a str } = "proxy_needs_root", Reject::Conflict

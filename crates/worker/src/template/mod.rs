@@ -261,7 +261,7 @@ pub(crate) struct Follower {
 impl Follower {
     /// Renders the templates again if their inputs have changed. The old files stay if that fails.
     pub(crate) fn refresh(&mut self, launcher: &dyn Launcher, request: &LaunchRequest) {
-        let inputs = request.inputs.as_ref().map(|inputs| xxh3_64(&inputs.encode_to_vec()));
+        let inputs = request.inputs.as_ref().map(cairn_model::rules::template::hash_of);
         if inputs.is_none() || inputs == self.inputs {
             return;
         }

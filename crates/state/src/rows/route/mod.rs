@@ -3,11 +3,12 @@
 //! A job owns the routes of its newest version and of its last good one, so a rollback never finds a host taken.
 
 pub(crate) mod permit;
+mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_model::error::Fault;
-use cairn_model::limits::ROUTE_BACKENDS_BYTES_MAX;
+use cairn_model::limits::{ROUTE_BACKENDS_BYTES_MAX, TABLE_BACKENDS_BYTES_MAX};
 use cairn_model::proto::v1::health_check::Way;
 use cairn_model::proto::v1::{
     AcmeAccount, Backend, CertificateFacts, CertificateOrder, DomainGrant, ForwardedPort, Head, HealthCheck, Job,
@@ -95,12 +96,14 @@ fn backend(rows: &impl Read, task: &Task, port: &Port) -> Result<Option<Backend>
     Ok(url.map(|url| Backend { address: url.trim_start_matches("http://").into(), worker }))
 }
 
-fn truncate(backends: &mut Vec<Backend>) {
+/// Returns the encoded size of what is left.
+fn truncate(backends: &mut Vec<Backend>, bytes_max: usize) -> usize {
     let mut bytes = 0;
     backends.retain(|backend| {
         bytes += backend.encoded_len() + 3;
-        bytes <= ROUTE_BACKENDS_BYTES_MAX
+        bytes <= bytes_max
     });
+    bytes.min(bytes_max)
 }
 
 /// The path and the timeout of a task's health check, if that calls this port by HTTP.
@@ -116,6 +119,7 @@ fn http_check<'a>(task: &'a Task, port: &Port) -> Option<(&'a str, u64)> {
 /// All routes with their healthy instances.
 pub fn table(head: &Head, rows: &impl Read) -> Result<RoutingTable, Fault> {
     let mut routes = Vec::new();
+    let mut bytes = 0;
     for claims in claims(rows)?.chunk_by(|one, other| one.job == other.job) {
         let mut tasks = published(head, rows, &claims[0].job)?;
         if !tasks.iter().all(publish::is_withheld) {
@@ -131,7 +135,7 @@ pub fn table(head: &Head, rows: &impl Read) -> Result<RoutingTable, Fault> {
                     checks.push(http_check(task, port));
                 }
             }
-            truncate(&mut target.backends);
+            bytes += truncate(&mut target.backends, ROUTE_BACKENDS_BYTES_MAX);
             // During an update, the instances may differ in their checks.
             checks.dedup();
             if let [Some((path, timeout_ms))] = checks[..] {
@@ -139,6 +143,12 @@ pub fn table(head: &Head, rows: &impl Read) -> Result<RoutingTable, Fault> {
                 target.health_timeout_ms = timeout_ms;
             }
             routes.push(target);
+        }
+    }
+    if bytes > TABLE_BACKENDS_BYTES_MAX {
+        let part = TABLE_BACKENDS_BYTES_MAX / routes.len();
+        for target in &mut routes {
+            truncate(&mut target.backends, part);
         }
     }
     let wildcards = BTreeSet::from_iter(routes.iter().filter_map(|it| it.claim.as_ref()?.host.strip_prefix("*.")));
@@ -161,7 +171,7 @@ pub fn forwards(head: &Head, rows: &impl Read) -> Result<Vec<(ForwardedPort, BTr
             let instances = service::instances(rows, &claim.job)?;
             let holders = instances.iter().filter_map(task::current).map(|attempt| attempt.worker).collect();
             let mut backends = backends.into_values().collect();
-            truncate(&mut backends);
+            truncate(&mut backends, ROUTE_BACKENDS_BYTES_MAX);
             forwards.push((
                 ForwardedPort { number: claim.number, is_udp: claim.is_udp, backends, is_held: false },
                 holders,

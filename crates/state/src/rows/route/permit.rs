@@ -12,12 +12,12 @@
 use std::collections::BTreeSet;
 
 use cairn_model::error::{Fault, Reject};
-use cairn_model::limits::{FORWARDED_PORTS_MAX, ROUTES_MAX};
 use cairn_model::proto::v1::{CertificateFacts, ChangeSecret, DomainGrant, Head, JobSpec, RouteClaim};
 use cairn_model::rules::namespace;
 use cairn_model::rules::route::{self, PROXY_JOB, covers, is_local, is_within, options_of, rule};
 use cairn_model::table::Read;
 
+use super::shares;
 use crate::rows::{calendar, job, secret};
 use crate::schema::{FORMER_CLAIMS, PORT_CLAIMS};
 use crate::wording::RefusalDetail;
@@ -25,7 +25,7 @@ use crate::wording::RefusalDetail;
 /// A CA's clock may be ahead of the cluster's.
 const CLOCK_MARGIN_MS: u64 = 300_000;
 
-type Verdict = Result<(), RefusalDetail<'static>>;
+pub(super) type Verdict = Result<(), RefusalDetail<'static>>;
 
 /// What decides about one caller's hosts in one namespace.
 struct Hosts<'a> {
@@ -135,16 +135,15 @@ pub(crate) fn check_job(head: &Head, rows: &impl Read, spec: &JobSpec, is_root: 
                 return Ok(Err(refusal));
             }
         }
-        let names = BTreeSet::from_iter(hosts.claims.iter().chain(&wanted).map(RouteClaim::name));
-        if names.len() > ROUTES_MAX {
-            return Ok(Err(RefusalDetail::TooManyRoutes { count: names.len() as u64, limit: ROUTES_MAX as u64 }));
+        if let Err(refusal) = shares::check_routes(head, rows, &hosts.claims, &wanted)? {
+            return Ok(Err(refusal));
         }
     }
-    check_ports(rows, spec)
+    check_ports(head, rows, spec)
 }
 
 /// A port that is open on every worker leaves no worker for another job with that number.
-fn check_ports(rows: &impl Read, spec: &JobSpec) -> Result<Verdict, Fault> {
+fn check_ports(head: &Head, rows: &impl Read, spec: &JobSpec) -> Result<Verdict, Fault> {
     let has_port =
         |spec: &JobSpec, number| options_of(spec).is_some_and(|it| it.ports.iter().any(|port| port.number == number));
     let stored = PORT_CLAIMS.all().values(rows)?;
@@ -156,8 +155,8 @@ fn check_ports(rows: &impl Read, spec: &JobSpec) -> Result<Verdict, Fault> {
     if added.is_empty() {
         return Ok(Ok(()));
     }
-    if stored.len() + added.len() > FORWARDED_PORTS_MAX {
-        return Ok(Err(RefusalDetail::TooManyForwards { limit: FORWARDED_PORTS_MAX as u64 }));
+    if let Err(refusal) = shares::check_ports(head, rows, &stored, &added)? {
+        return Ok(Err(refusal));
     }
     for other in job::all(rows)?.into_iter().filter(|other| other.name != spec.name && !other.stopped) {
         let theirs = job::spec(rows, &other)?;
