@@ -310,6 +310,7 @@ pub const MARKS: &[&str] = &[
     "the servers' repository was audited after its mishaps",
     "the stream of a snapshot broke and went on where it was",
     "the volume of a service was deleted",
+    "the words of a program were left out, because they could not be masked",
     "there was no room for a snapshot",
     "there was no room in its entry for a command",
     "there was no room in its entry for what was passed on",

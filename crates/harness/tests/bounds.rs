@@ -49,6 +49,54 @@ fn no_namespace_takes_all_routes() {
     assert!(last.starts_with("250 ") && last.contains("the cluster would have 2525 routes"), "{last}");
 }
 
+#[test]
+fn the_workers_that_suit_the_proxy_keep_its_ports_while_it_is_enabled() {
+    let mut cluster = Cluster::new(9);
+    let register = |cluster: &mut Cluster, worker, label: &str| {
+        let features = vec![label.into(), cairn_model::rules::task::NAMESPACES.into()];
+        cluster.execute(Kind::RegisterWorker(RegisterWorker {
+            worker,
+            features,
+            understands: 5,
+            ..Default::default()
+        }));
+    };
+    let job = |name: &str, ports: &[(&str, u32)], options: TaskOptions| {
+        let ports = ports.iter().map(|(name, number)| Port { name: (*name).into(), number: *number }).collect();
+        let task = Some(TaskSpec { command: vec!["web".into()], ..Default::default() });
+        let steps = vec![JobStep { task, options: Some(TaskOptions { ports, ..options }), ..Default::default() }];
+        let service = Some(Service { on_all_workers: true, ..Default::default() });
+        JobSpec { name: name.into(), service, steps, ..Default::default() }
+    };
+    let nginx = job("nginx", &[("http", 80)], TaskOptions::default());
+    let warnings = |cluster: &Cluster| {
+        assert_eq!(cluster.findings(), [""; 0]);
+        cairn_state::route::port_warnings(&cluster.view().1, &nginx).unwrap().concat()
+    };
+    let at_edge = LabelMatch { label: "edge".into(), values: vec!["yes".into()], ..Default::default() };
+    let options = TaskOptions {
+        proxy: Some(Proxy::default()),
+        templates: vec![Template { name: "traefik.yml".into(), ..Default::default() }],
+        scheduling: Some(Scheduling { constraints: vec![at_edge], ..Default::default() }),
+        ..Default::default()
+    };
+    let proxy = job("cairn-proxy:traefik", &[("http", 80), ("https", 443), ("challenges", 0)], options);
+    let put = Kind::PutJob(PutJob { spec: Some(proxy.clone()), ..Default::default() });
+    register(&mut cluster, 2, "edge=yes");
+    add_team(&mut cluster, "cairn-proxy");
+    cluster.execute(put.clone());
+    assert_eq!(warnings(&cluster), "");
+    cluster.raise_format(NEWEST);
+    assert!(warnings(&cluster).contains("on all workers"));
+    register(&mut cluster, 3, "edge=no");
+    assert!(warnings(&cluster).contains("on 1 of the 2 workers"));
+    cluster.execute(Kind::StopJob(StopJob { name: proxy.name, ..Default::default() }));
+    assert_eq!(warnings(&cluster), "");
+    cluster.execute(put);
+    register(&mut cluster, 3, "edge=yes");
+    assert!(warnings(&cluster).contains("on all workers"));
+}
+
 /// Adds a namespace whose deployers have the service of its name.
 fn add_team(cluster: &mut Cluster, name: &str) {
     let (key, end) = cairn_state::workflow::paths(name);

@@ -435,6 +435,7 @@ impl Query for v1::PlanJob {
         };
         if reply.refusal.is_empty() {
             reply.warnings = route::rule_warnings(head, rows, &spec)?;
+            reply.warnings.extend(route::port_warnings(rows, &spec)?);
         }
         reply.tasks.iter_mut().flat_map(|task| &mut task.choice).for_each(|choice| hide_victims(choice, rights));
         Ok(reply)

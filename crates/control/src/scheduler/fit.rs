@@ -175,6 +175,8 @@ pub(crate) enum Obstacle {
     },
     /// The worker has capacity, but reserves it for this pending task.
     Kept(u64),
+    /// The task needs a port of the cluster's proxy.
+    ProxyPort(u32),
     /// The worker's disk has too little space left.
     DiskFull,
     /// The worker's server cannot open all secrets.
@@ -193,6 +195,7 @@ impl fmt::Display for Obstacle {
             }
             Self::Counted { name, by } => write!(f, "{name} short by {by}"),
             Self::Kept(task) => write!(f, "its room is kept for task {task}"),
+            Self::ProxyPort(port) => write!(f, "port {port} is reserved for the cluster's proxy"),
             Self::DiskFull => f.write_str("its disk is full"),
             Self::SealingKey => f.write_str("its server lacks a sealing key"),
         }
@@ -228,6 +231,7 @@ impl Obstacle {
             }
             Self::Counted { name, .. } => format!("ask for less {name}, or stop something on worker {worker}"),
             Self::Kept(task) => format!("wait until task {task} has run, or use a priority above that task's"),
+            Self::ProxyPort(_) => "give the job a route, or choose another port".into(),
             Self::DiskFull => format!("free space in the data directory of worker {worker}"),
             Self::SealingKey => "install the key that `cairn cluster status` names".into(),
         }
@@ -323,6 +327,9 @@ fn lack_of_room(task: &Task, worker: &Worker) -> Option<Obstacle> {
 }
 
 fn shortage(task: &Task, worker: &Worker) -> Option<Obstacle> {
+    if let Some(port) = room::proxy_port(worker, task) {
+        return Some(Obstacle::ProxyPort(port));
+    }
     if let Some(port) = room::taken_port(worker, task) {
         return Some(Obstacle::Unfit(Unfit::Port(port)));
     }

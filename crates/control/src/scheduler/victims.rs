@@ -67,6 +67,7 @@ pub(super) fn without<'a>(worker: &Worker, gone: impl IntoIterator<Item = &'a Re
         shared_ports: worker.shared_ports.clone(),
         holds: worker.holds.clone(),
         rollback_reserves: worker.rollback_reserves.clone(),
+        proxy_reserve: worker.proxy_reserve.clone(),
         counted: worker.counted.clone(),
         taken: worker.taken.clone(),
         ..Worker::default()

@@ -83,7 +83,7 @@ pub async fn warn(
             Ok(Some(_)) | Err(_) => {}
         }
     }
-    if spec.service.as_ref().is_some_and(|service| !service.rule.is_empty())
+    if cairn_model::rules::route::may_conflict(spec)
         && let Ok(Some(plan)) = placement(client, spec).await
     {
         plan.warnings.iter().for_each(|text| warning!(progress, "{}", one_line(text)));

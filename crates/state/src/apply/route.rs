@@ -6,17 +6,17 @@ use cairn_model::proto::v1::change_routes::Change;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{
     AcmeAccount, CertificateOrder, ChangeRoutes, ChangeRoutesReply, Job, NamespacePermission, PutOrder, PutOrderReply,
-    change_secret,
+    Worker, change_secret,
 };
 use cairn_model::rules::route::{claims, is_local, is_within, port_claims};
 use cairn_model::rules::{format, namespace};
 
-use super::{Apply, secret};
+use super::{Apply, save, secret};
 use crate::rows;
 use crate::rows::route::{self, permit};
 use crate::schema::{
     ACME_ACCOUNT, CERTIFICATE_ORDERS, DOMAIN_GRANTS, FORMER_CLAIMS, GrantKey, JobKey, PORT_CLAIMS, ROUTE_CLAIMS,
-    RouteKey,
+    RouteKey, WORKERS,
 };
 use crate::wording::{Refusal, RefusalDetail};
 
@@ -111,6 +111,17 @@ pub(crate) fn on_published(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault
 fn note_change(apply: &mut Apply<'_>, job: &str) -> Result<(), Fault> {
     if ROUTE_CLAIMS.under(job).has_rows(&apply.rows)? || PORT_CLAIMS.under(job).has_rows(&apply.rows)? {
         apply.head.route_changes += 1;
+    }
+    Ok(())
+}
+
+/// Has each worker keep what the proxy needs there.
+pub(crate) fn reserve_for_proxy(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    for worker in WORKERS.all().values(&apply.rows)? {
+        let proxy_reserve = route::reserve::of_worker(&apply.head, &apply.rows, &worker)?;
+        if proxy_reserve != worker.proxy_reserve {
+            save::worker(apply, &Worker { proxy_reserve, ..worker })?;
+        }
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::proto::v1::{Job, Task, Worker};
+use cairn_model::rules::route::PROXY_JOB;
 
 use crate::apply::Apply;
 use crate::rows::feed::Change;
@@ -10,7 +11,13 @@ use crate::schema::{JOBS, TASKS, WORKERS};
 
 /// Stores a job's row.
 pub(crate) fn job(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
-    JOBS.put(&mut apply.rows, &job.name, job)
+    let before = if job.name == PROXY_JOB { Some(JOBS.get(&apply.rows, &job.name)?.unwrap_or_default()) } else { None };
+    JOBS.put(&mut apply.rows, &job.name, job)?;
+    let versions = |job: &Job| (job.version, job.good_version, job.stopped);
+    if before.is_some_and(|before| versions(&before) != versions(job)) {
+        super::route::reserve_for_proxy(apply)?;
+    }
+    Ok(())
 }
 
 /// Stores a task's row.

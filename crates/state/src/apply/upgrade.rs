@@ -75,6 +75,7 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
         }
         if !had_repositories && apply.has(REPOSITORIES) {
             volume::repositories::migrate(apply)?;
+            super::route::reserve_for_proxy(apply)?;
         }
     }
     Ok(v1::RaiseFormatReply { format: apply.head.format })

@@ -77,7 +77,7 @@ pub(crate) fn register(
         worker.epoch += 1;
         apply.changes.push(Change::Orders(NodeId(worker.id)));
     }
-    note(apply, &mut worker, request);
+    note(apply, &mut worker, request)?;
     worker.away_ms = 0;
     if std::mem::take(&mut worker.next_loss_ms) > 0 {
         disconnect::on_registered(apply, NodeId(worker.id))?;
@@ -117,7 +117,7 @@ pub(crate) fn renew(
             if apply.has(format::BOUNDED)
                 && let Some(registered) = request.registered.as_ref()
             {
-                note(apply, &mut worker, registered);
+                note(apply, &mut worker, registered)?;
             }
             let mut lease = lease(apply, &mut worker, request.keep_ms);
             let was_silent = std::mem::take(&mut worker.was_silent);
@@ -148,7 +148,7 @@ pub(crate) fn renew_many(apply: &mut Apply<'_>, request: &v1::RenewWorkers) -> R
 }
 
 /// Stores the properties that a worker reports.
-fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
+fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) -> Result<(), Fault> {
     worker.capacity = register.capacity;
     worker.features = register.features.clone();
     worker.is_disk_full = register.is_disk_full;
@@ -183,6 +183,8 @@ fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) {
     if apply.has(format::SCHEDULING) {
         worker.counted.clone_from(&register.counted);
     }
+    worker.proxy_reserve = crate::rows::route::reserve::of_worker(&apply.head, &apply.rows, worker)?;
+    Ok(())
 }
 
 pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<Result<(), Reject>, Fault> {

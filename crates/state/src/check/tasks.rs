@@ -164,6 +164,7 @@ fn worker(check: &mut Check<'_>, mut row: Worker, reserved: Reserved) -> Result<
     row.shared_ports = reserved.shared_ports;
     row.taken =
         reserved.units.into_iter().map(|(name, numbers)| Units { name, numbers: Vec::from_iter(numbers) }).collect();
+    row.proxy_reserve = crate::rows::route::reserve::of_worker(&check.head, &check.rows, &row)?;
     row.holds.retain(|hold| reserved.held.contains(&hold.task));
     for reserve in std::mem::take(&mut row.rollback_reserves) {
         let reserves_on = match &*reserve.volume {

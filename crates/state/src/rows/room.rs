@@ -3,7 +3,10 @@
 //! The scheduler and apply do this arithmetic with the same functions, so apply accepts what the scheduler has planned.
 
 use cairn_model::proto::v1::hold::Cause;
-use cairn_model::proto::v1::{Counted, Hold, Resources, RollbackReserve, SharedPort, Task, Units, Worker};
+use cairn_model::proto::v1::{
+    Counted, Hold, ProxyReserve, Resources, RollbackReserve, SharedPort, Task, Units, Worker,
+};
+use cairn_model::rules::route::PROXY_JOB;
 pub use cairn_model::rules::scheduling::count_of;
 use cairn_model::rules::scheduling::units_of;
 
@@ -50,6 +53,27 @@ fn foreign_reserves<'a>(worker: &'a Worker, task: &'a Task) -> impl Iterator<Ite
     })
 }
 
+/// What a task must leave for the proxy. Room that is held for a task stays its own.
+fn proxy_reserve<'a>(worker: &'a Worker, task: &Task) -> Option<&'a ProxyReserve> {
+    let reserve = worker.proxy_reserve.as_ref()?;
+    let has_room = worker.holds.iter().any(|hold| hold.task == task.id && hold.cause() == Cause::Instance);
+    if has_room || task.job == PROXY_JOB || reserve.yields_to.contains(&task.job) { None } else { Some(reserve) }
+}
+
+/// A fixed port of a task that is reserved for the proxy.
+pub fn proxy_port(worker: &Worker, task: &Task) -> Option<u32> {
+    let reserve = proxy_reserve(worker, task)?;
+    task::fixed_ports(task).find(|port| reserve.ports.contains(port))
+}
+
+/// The resources that are kept for the proxy while it has no attempt and no hold, which its ports show.
+fn kept_for_proxy(worker: &Worker, task: &Task) -> Option<Resources> {
+    let reserve = proxy_reserve(worker, task)?;
+    let is_taken =
+        |port: &u32| worker.ports.contains(port) || worker.holds.iter().any(|hold| hold.ports.contains(port));
+    if reserve.ports.iter().any(is_taken) { None } else { reserve.resources }
+}
+
 /// What no attempt has reserved. Holds are not subtracted.
 pub fn unused(worker: &Worker) -> Resources {
     minus(worker.capacity.unwrap_or_default(), worker.used.unwrap_or_default())
@@ -58,7 +82,8 @@ pub fn unused(worker: &Worker) -> Resources {
 /// What a task could have of a worker's resources: what is not reserved, and not held against this task.
 pub fn remaining_for(worker: &Worker, task: &Task) -> Resources {
     let held = holds(worker, task).map(|hold| minus(hold.wanted.unwrap_or_default(), hold.shared.unwrap_or_default()));
-    held.chain(foreign_reserves(worker, task).filter_map(|reserve| reserve.resources)).fold(unused(worker), minus)
+    let reserved = foreign_reserves(worker, task).filter_map(|reserve| reserve.resources);
+    held.chain(reserved).chain(kept_for_proxy(worker, task)).fold(unused(worker), minus)
 }
 
 /// A fixed port of a task that another task has on a worker, or is about to get.
@@ -70,7 +95,8 @@ pub fn taken_port(worker: &Worker, task: &Task) -> Option<u32> {
     let is_held = |port: &u32| holds(worker, task).any(|it| it.ports.contains(port) && !is_shared(&it.ports_shared_by));
     let is_reserved =
         |port: &u32| foreign_reserves(worker, task).any(|it| it.ports.contains(port) && !is_shared(&it.job));
-    task::fixed_ports(task).find(|port| is_used(port) || is_held(port) || is_reserved(port))
+    let taken = task::fixed_ports(task).find(|port| is_used(port) || is_held(port) || is_reserved(port));
+    proxy_port(worker, task).or(taken)
 }
 
 /// Adds the ports that a task shares to those of its worker.
@@ -124,6 +150,12 @@ pub(crate) fn counted_minus(from: &[Counted], what: &[Counted]) -> Vec<Counted> 
 /// Adds a task's reservation to a worker's row. It gets the free units with the lowest numbers.
 pub fn add(worker: &mut Worker, task: &Task) -> Share {
     let resources = task::wanted(task);
+    if let Some(reserve) = &mut worker.proxy_reserve
+        && task.job == PROXY_JOB
+        && task.instance.is_some()
+    {
+        reserve.yields_to.clear();
+    }
     worker.ports.extend(task::fixed_ports(task).filter(|port| worker.shared_ports.iter().all(|it| it.number != *port)));
     add_shared_ports(&mut worker.shared_ports, task);
     let used = worker.used.get_or_insert_default();

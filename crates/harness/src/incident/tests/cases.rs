@@ -410,6 +410,35 @@ fn a_service_that_takes_the_name_of_a_vm_is_not_tied_to_its_disk() {
 }
 
 #[test]
+fn a_service_that_had_the_proxys_port_first_keeps_it_and_no_other_gets_it() {
+    let mut it = World::at(Kind::FixedPort, Room::Ample, Moment::Steady);
+    let namespace = v1::change_access::Change::CreateNamespace(v1::Namespace::new("cairn-proxy"));
+    it.cluster.request(Command::ChangeAccess(v1::ChangeAccess { change: Some(namespace) })).unwrap();
+    let mut proxy = other(Kind::AllWorkers, "cairn-proxy:traefik");
+    proxy.steps[0].options = Some(v1::TaskOptions {
+        ports: [("http", 80), ("https", 443), ("challenges", 0)]
+            .map(|(name, number)| v1::Port { name: name.into(), number })
+            .into(),
+        templates: vec![v1::Template { name: "traefik.yml".into(), ..Default::default() }],
+        proxy: Some(Default::default()),
+        ..Default::default()
+    });
+    it.put_other(proxy);
+    it.put_other(other(Kind::FixedPort, "late"));
+    it.put(Quality::Sound, 0);
+    it.wait(120_000);
+    let job = it.job().0;
+    assert_eq!((job.good_version, job.published), (job.version, it.intent.count.into()));
+
+    it.cluster.request(Command::StopJob(v1::StopJob { name: NAME.into(), ..Default::default() })).unwrap();
+    it.wait(60_000);
+    let rows = it.cluster.view().1;
+    let published = |name| job::find(&rows, name).unwrap().unwrap().published as usize;
+    assert_eq!((published("cairn-proxy:traefik"), published("late")), (worker::of_members(&rows).unwrap().len(), 0));
+    assert_eq!(it.cluster.findings(), [""; 0]);
+}
+
+#[test]
 fn old_versions_that_stay_busy_do_not_starve_a_further_one() {
     const INVOKER: u64 = 100;
     let mut it = World::at(Kind::Deployment, Room::Ample, Moment::Steady);

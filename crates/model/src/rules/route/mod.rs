@@ -148,6 +148,12 @@ pub fn is_needed(options: &TaskOptions) -> bool {
     options.proxy.is_some() || mappings.any(|mapping| mapping.is_everywhere || mapping.has_ipv6)
 }
 
+/// Whether a job has a `rule` or a fixed port, so that its plan may have warnings.
+pub fn may_conflict(spec: &JobSpec) -> bool {
+    let mut ports = spec.steps.iter().flat_map(|step| &step.options).flat_map(|options| &options.ports);
+    spec.service.as_ref().is_some_and(|service| !service.rule.is_empty()) || ports.any(|port| port.number > 0)
+}
+
 /// Whether a task is a proxy that leaves the cleaning of paths to the routes.
 pub fn has_raw_paths(options: &TaskOptions) -> bool {
     options.proxy.as_ref().is_some_and(|proxy| proxy.has_raw_paths)

@@ -167,7 +167,7 @@ async fn submitted(request: &Request, text: String, vars: String) -> Outcome<Sub
     let replaces = keeps_count.then(|| change::keep_count(&mut spec, &before));
     blobs::check_stored(request, change::new_files(&spec, &before)).await?;
     warnings.extend(change::harms(&spec, &before));
-    if spec.service.as_ref().is_some_and(|service| !service.rule.is_empty()) {
+    if cairn_model::rules::route::may_conflict(&spec) {
         warnings.extend(ask!(request, PlanJob(PlanJob { spec: Some(spec.clone()) })).warnings);
     }
     Ok(Submitted { spec: change::as_stored(spec, &before), before, replaces, warnings })

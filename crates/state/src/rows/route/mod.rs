@@ -3,6 +3,7 @@
 //! A job owns the routes of its newest version and of its last good one, so a rollback never finds a host taken.
 
 pub(crate) mod permit;
+pub(crate) mod reserve;
 mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,7 @@ use cairn_model::table::Read;
 use cairn_model::wire::Wire as _;
 
 pub use self::permit::{check_plan, rule_warnings};
+pub use self::reserve::port_warnings;
 use crate::rows::{job, publish, secret, service, task};
 use crate::schema::{ACME_ACCOUNT, CERTIFICATE_ORDERS, DOMAIN_GRANTS, PORT_CLAIMS, ROUTE_CLAIMS};
 

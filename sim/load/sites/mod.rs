@@ -2,16 +2,18 @@
 //! of their calls, DNS is wrong, and a machine reboots. The oracle is a visitor that reads each proxy's configuration, and
 //! the CA's books.
 
+mod teams;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cairn_model::io::BoxError;
+use cairn_model::io::{BoxError, RngStream};
 use cairn_model::proto::v1::change_routes::Change;
 use cairn_model::proto::v1::template::OnChange;
 use cairn_model::proto::v1::{
-    AcmeSettings, JobSpec, JobStep, Port, Proxy, Route, Service, TaskOptions, TaskSpec, Template,
+    AcmeSettings, JobSpec, JobStep, Port, Proxy, Resources, Route, Service, TaskOptions, TaskSpec, Template,
 };
 use cairn_model::proto::v1::{DomainGrant, Namespace, change_access};
 use cairn_model::rules::route::{PROXY_JOB, PROXY_NAMESPACE};
@@ -19,10 +21,12 @@ use cairn_node::{NodeBuilder, Origin};
 use cairn_sdk::client::{Client, ClientError};
 
 use super::Load;
+use super::services::specs::parts;
 use crate::host::authority::{self, Authority, LIFE_MS, SimIssuer, configuration};
 use crate::host::sealing::SimKeys;
 use crate::host::timer::sleep;
 use crate::host::world::{CLEAN_CUT, Down, Host};
+use crate::oracle::disks::check_secrets;
 use crate::plan::draws::Extra;
 use crate::run::{Run, Verdict};
 
@@ -59,13 +63,15 @@ fn start(run: &Run) -> (Vec<Arc<Host>>, madsim::task::JoinHandle<Result<(), Stri
     let client = Client::new(io, &Vec::from_iter(hosts.iter().map(|host| host.address(0))), Duration::from_secs(120));
     let authority = Authority::new(hosts.clone(), run.rng("authority"));
     let drill = Drill { authority, hosts, client, is_patient: run.rng("operator of sites").chance(500) };
+    let mut rng = run.rng("teams of sites");
     let (world, hosts) = (world.clone(), drill.hosts.clone());
     let drill = node.spawn(async move {
-        let result = drill.run().await.map_err(|why| format!("a site does not go live: {why}"));
+        let result = drill.run(&mut rng).await.map_err(|why| format!("a site does not go live: {why}"));
         for violation in drill.authority.books().violations.drain(..) {
             world.ledger.violations.add("a CA's limits are kept", violation);
         }
         drill.hosts.iter().for_each(|host| host.down(Down::Power(CLEAN_CUT)));
+        drill.hosts.iter().for_each(|host| check_secrets(host.id, &*host.disk.boot(), &world.ledger.violations));
         result
     });
     (hosts, drill)
@@ -112,7 +118,13 @@ fn proxy() -> JobSpec {
         directory: "https://ca.test".into(),
         authorities: String::new(),
     });
-    JobSpec { acme, ..service(PROXY_JOB, Service { on_all_workers: true, ..Service::default() }, options) }
+    let spec = service(PROXY_JOB, Service { on_all_workers: true, ..Service::default() }, options);
+    JobSpec { acme, ..with_cpu(spec, 100) }
+}
+
+fn with_cpu(mut spec: JobSpec, cpu_milli: u64) -> JobSpec {
+    parts(&mut spec).1.resources = Some(Resources { cpu_milli, ..Resources::default() });
+    spec
 }
 
 fn refused<T>(result: Result<T, ClientError>, what: &str) -> Result<(), BoxError> {
@@ -186,7 +198,7 @@ impl Drill {
             .collect()
     }
 
-    async fn run(&self) -> Result<(), BoxError> {
+    async fn run(&self, rng: &mut RngStream) -> Result<(), BoxError> {
         (0..self.hosts.len()).for_each(|server| self.boot(server));
         sleep(Duration::from_secs(10)).await;
         self.client.change_access(change_access::Change::CreateNamespace(Namespace::new(PROXY_NAMESPACE))).await?;
@@ -194,7 +206,8 @@ impl Drill {
         self.guard_hosts().await?;
         self.reboot().await?;
         self.close_firewall().await?;
-        self.renew().await
+        self.renew().await?;
+        self.compete(rng).await
     }
 
     async fn open(&self) -> Result<(), BoxError> {
