@@ -9,6 +9,7 @@ use std::time::Duration;
 use cairn_model::ids::Token;
 use cairn_model::io::NamedPort;
 use cairn_model::proto::v1::TaskOptions;
+use cairn_model::rules::route::PUBLIC_PORTS;
 use cairn_model::rules::service::PORT_TAKEN;
 use cairn_model::time::Monotonic;
 use socket2::{Domain, Socket, Type};
@@ -68,9 +69,14 @@ impl Ports {
         let offset = xxhash_rust::xxh3::xxh3_64(&std::process::id().to_be_bytes()) >> 32;
         let skipped = (token.0.wrapping_mul(61).wrapping_add(offset) % self.range.len().max(1) as u64) as usize;
         for (name, number) in wanted {
-            let is_free = |number| match options.network {
-                Some(_) => bind(options.published(name, number).0, false).map(drop),
-                None => is_free(number),
+            // Another program may have the proxy's port on another address.
+            let address = options.proxy.as_ref().and_then(|proxy| proxy.address.parse().ok());
+            let is_free = |number| match (&options.network, address) {
+                (Some(_), _) => bind(options.published(name, number).0, false).map(drop),
+                (None, Some(address)) if PUBLIC_PORTS.contains(&&**name) => {
+                    probe(SocketAddr::new(address, number)).map(drop)
+                }
+                (None, _) => is_free(number),
             };
             if *number > 0 {
                 // The scheduler gives a port that an attempt has only to containers of the same service.
@@ -160,5 +166,21 @@ mod tests {
             .unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
         assert!(error.to_string().contains(&format!("port {port} (http)")), "{error}");
+    }
+
+    #[test]
+    fn the_proxy_needs_its_port_only_on_its_address() {
+        let other = TcpListener::bind("127.0.0.2:0").unwrap();
+        let wanted = [("http".to_owned(), other.local_addr().unwrap().port())];
+        for (address, is_free) in [("127.0.0.3", true), ("127.0.0.2", false), ("", false)] {
+            let proxy = Some(cairn_model::proto::v1::Proxy { address: address.into(), ..Default::default() });
+            let chosen = Ports::default().choose(
+                Token(1),
+                &wanted,
+                &TaskOptions { proxy, ..Default::default() },
+                Monotonic::default(),
+            );
+            assert_eq!(chosen.is_ok(), is_free, "{address}");
+        }
     }
 }
