@@ -12,7 +12,8 @@
 //! | `teller` | keeps [booking](crate::oracle::volume_backups) into its volume |
 //! | `wrapped` | is started by a shell, which exits at the kill signal; the rest needs [`WRAPPED_EXIT`] |
 //!
-//! A program that fails, and a health check that runs a command, quote the secrets that they have.
+//! A program that fails, and a health check that runs a command, quote the secrets that they have, and those that
+//! earlier programs have had on their volume.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -211,7 +212,7 @@ impl Shim {
         }
         let mut events = VecDeque::new();
         if let Some(program) = self.program.filter(|_| self.ends_at().is_some_and(|at| now >= at)) {
-            let last_error_line = self.quote(dir);
+            let last_error_line = self.quote(dir, ledger);
             events.push_back(Event::Exited(Termination {
                 code: Some(program.code),
                 last_error_line,
@@ -280,7 +281,7 @@ impl Shim {
                     Effect::Probe => {
                         let runs_command =
                             matches!(dir.launch.health, Some(HealthCheck { way: Some(Way::Exec(_)), .. }));
-                        let result = match self.quote(dir) {
+                        let result = match self.quote(dir, ledger) {
                             _ if self.answers(now, &served) => Ok(()),
                             Some(quote) if runs_command => Err(quote),
                             Some(_) | None => Err("sick".into()),
@@ -337,11 +338,14 @@ impl Shim {
         None
     }
 
-    /// The secrets in its variables, in the files that it has read, and in those that are there now.
-    fn quote(&self, dir: &AttemptDir) -> Option<String> {
+    /// The secrets in its variables, in the files that it has read, in those that are there now, and on its volume.
+    fn quote(&self, dir: &AttemptDir, ledger: &Ledger) -> Option<String> {
         let files = self.loaded.fixed.iter().chain(&self.loaded.replaceable).chain(&dir.files.replaceable);
         let texts = dir.launch.secrets.iter().chain(files).map(|(_, text)| &**text);
-        let secrets = Vec::from_iter(texts.filter(|text| text.contains(SECRET)).map(|text| cut(text, 60)));
+        let mut secrets = Vec::from_iter(texts.filter(|text| text.contains(SECRET)).map(|text| cut(text, 60).to_owned()));
+        if let Some(secret) = secrets.first().filter(|_| !dir.launch.volume.is_empty()) {
+            secrets.insert(0, ledger.first_secret_on(&dir.launch.volume, secret));
+        }
         (!secrets.is_empty()).then(|| format!("cannot log in with {}", secrets.join(" or ")))
     }
 

@@ -58,6 +58,8 @@ struct Inner {
     without_volume: std::collections::BTreeSet<TaskId>,
     /// The tasks that have begun to back a volume up.
     backups: std::collections::BTreeSet<TaskId>,
+    /// The first secret that a program has had on each volume.
+    stored_secrets: BTreeMap<String, String>,
     began: u64,
     cut_short: u64,
     /// The I/O errors that the disks of volumes have returned.
@@ -88,6 +90,11 @@ impl Ledger {
     /// The repositories of backups, and what Cairn has done to them.
     pub(crate) fn repositories(&self) -> super::repositories::Repositories<'_> {
         super::repositories::Repositories { notes: &self.repositories, violations: &self.violations }
+    }
+
+    /// The secret that a volume holds. That is `current` if it had none.
+    pub(crate) fn first_secret_on(&self, volume: &str, current: &str) -> String {
+        self.inner.lock().unwrap().stored_secrets.entry(volume.into()).or_insert_with(|| current.into()).clone()
     }
 
     /// Records the start of an attempt on a host that advertises the resources `has`.

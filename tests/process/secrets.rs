@@ -168,6 +168,13 @@ fn a_health_check_quotes_no_value_before_or_after_a_restart_of_its_node() {
     node.kill();
     let _node = start(&address);
     shows("its output is not quoted");
+    // The volume still has the values that this node has never seen.
+    cairn("job stop web");
+    cairn(&format!("job run --detach {}", path("web.toml")));
+    until("the new instance's check fails", || {
+        let status = cairn("job status web -o json");
+        status.contains("its output is not quoted") || status.contains("4 values")
+    });
     cairn("job stop web");
     assert!(!String::from_utf8_lossy(&fs::read(path("n1/log")).unwrap()).contains(PLANTED));
 }

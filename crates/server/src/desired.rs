@@ -171,6 +171,10 @@ pub fn supply(head: &v1::Head, rows: &View, keyring: &Keyring, task: &mut v1::Ta
         task.local_restart = local_restart(rows, task)?.into();
     }
     template::supply(&Store::of(head, rows), &open, task)?;
+    let has_former_secrets = secret::has_former_values(rows, task)?;
+    if let Some(placement) = task.instance.as_mut().and_then(|instance| instance.placement.as_mut()) {
+        placement.has_former_secrets = has_former_secrets;
+    }
     let worker = NodeId(task.attempts.last().map_or(0, |attempt| attempt.worker));
     if task.options.as_ref().is_some_and(|options| options.proxy.is_some())
         && let Some(inputs) = &mut task.inputs

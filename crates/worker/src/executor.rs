@@ -17,7 +17,7 @@ use cairn_model::rules::task;
 use cairn_model::time::Monotonic;
 use tokio::sync::oneshot;
 
-use crate::quotes::Quotes;
+use crate::quotes::{Origin, Quotes};
 use crate::retention::{self, Ended};
 use crate::template::Follower;
 
@@ -152,8 +152,12 @@ impl Executor {
         self.followers.retain(|token, _| tokens.contains(token));
         let found: BTreeMap<Token, Found> =
             self.launcher.list()?.into_iter().map(|found| (found.token, found)).collect();
-        let has_lost_values = |token| found.contains_key(&token) && !self.launcher.masks_all_secrets(token);
-        self.quotes.follow(wanted.iter().map(|wanted| &wanted.request), has_lost_values);
+        let origin = |token| match found.get(&token) {
+            None => Origin::New,
+            Some(_) if self.launcher.masks_all_secrets(token) => Origin::Masked,
+            Some(_) => Origin::Unmasked,
+        };
+        self.quotes.follow(wanted.iter().map(|wanted| &wanted.request), origin);
         // Handle running attempts first, because launches are slow.
         for Wanted { request, stop, kills, .. } in wanted {
             let token = request.launch.token;

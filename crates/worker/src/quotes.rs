@@ -1,8 +1,8 @@
 //! Masks all text about an attempt that leaves the worker: its exit, its health, and the errors of its templates and backups.
 //!
 //! A program may quote any value that it has ever had, so the masks of an attempt only grow, and pass to its successor on
-//! the same volume. They are in memory. A shim outlives its node, and masks the values of the attempt's start. If the attempt has had others when the node restarts,
-//! its words cannot be masked any more, and are left out.
+//! the same volume. They are in memory. A shim outlives its node, and masks the values of the attempt's start. If the
+//! attempt or its volume has had values that neither of them knows, the program's words are left out.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -28,6 +28,17 @@ const ENDED_OVERHEAD_BYTES: usize = 4_096;
 /// Each round sees the same few texts again.
 const CACHED_TEXTS_MAX: usize = 8;
 
+/// Whether an attempt began before this node, and what its shim masks then.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// This node is about to start it.
+    New,
+    /// Its shim masks all values that it has had.
+    Masked,
+    /// It has had values that its shim does not mask.
+    Unmasked,
+}
+
 #[derive(Default)]
 pub(crate) struct Quotes {
     attempts: BTreeMap<Token, Attempt>,
@@ -45,6 +56,8 @@ struct Attempt {
     current: u64,
     /// It may have had values that `masks` lack.
     is_incomplete: bool,
+    /// `masks` have all values that were ever given to a program on its volume.
+    covers_volume: bool,
     /// A failure of its health check quotes a program.
     has_quoting_check: bool,
     masked: BTreeMap<String, String>,
@@ -60,12 +73,11 @@ fn may_have_secrets(request: &LaunchRequest) -> bool {
 }
 
 impl Quotes {
-    /// Notes the values of the assigned attempts, before these get them, and that all others have ended. `has_lost_values`
-    /// says whether an attempt began before this node, and has had values that its shim does not mask.
+    /// Notes the values of the assigned attempts, before these get them, and that all others have ended.
     pub(crate) fn follow<'a>(
         &mut self,
         requests: impl Iterator<Item = &'a LaunchRequest>,
-        has_lost_values: impl Fn(Token) -> bool,
+        origin: impl Fn(Token) -> Origin,
     ) {
         let requests = BTreeMap::from_iter(requests.map(|request| (request.launch.token, request)));
         for (_, attempt) in self.attempts.extract_if(.., |token, _| !requests.contains_key(token)) {
@@ -79,27 +91,35 @@ impl Quotes {
         }
         for (token, request) in requests {
             if !self.attempts.contains_key(&token) {
-                let attempt = self.begin(request, may_have_secrets(request) && has_lost_values(token));
+                let attempt = self.begin(request, origin(token));
                 self.attempts.insert(token, attempt);
             }
             self.attempts.entry(token).and_modify(|attempt| attempt.add_values(request));
         }
     }
 
-    fn begin(&self, request: &LaunchRequest, is_incomplete: bool) -> Attempt {
+    fn begin(&self, request: &LaunchRequest, origin: Origin) -> Attempt {
         let way = request.launch.health.as_ref().and_then(|check| check.way.as_ref());
         let mut attempt = Attempt {
             volume: request.launch.volume.clone(),
-            is_incomplete,
+            is_incomplete: origin == Origin::Unmasked && may_have_secrets(request),
             has_quoting_check: matches!(way, Some(Way::Exec(_) | Way::Banner(_))),
             ..Attempt::default()
         };
-        if !attempt.volume.is_empty() {
-            for other in self.ended.iter().chain(self.attempts.values()).filter(|it| it.volume == request.launch.volume)
-            {
-                attempt.bytes += attempt.masks.merge(&other.masks);
-            }
+        if attempt.volume.is_empty() {
+            return attempt;
         }
+        for other in self.ended.iter().chain(self.attempts.values()).filter(|it| it.volume == request.launch.volume) {
+            attempt.bytes += attempt.masks.merge(&other.masks);
+            attempt.covers_volume |= other.covers_volume;
+        }
+        // A task that borrows the volume has no placement, and only passes the masks on.
+        if let Some(placement) = &request.placement {
+            attempt.covers_volume |= !placement.has_former_secrets || !placement.is_made;
+            attempt.is_incomplete |= !attempt.covers_volume;
+        }
+        // The cluster does not send the variables of an attempt that runs already.
+        attempt.covers_volume &= origin == Origin::New;
         attempt
     }
 
@@ -134,6 +154,7 @@ impl Attempt {
             self.masks = Masks::default();
             self.bytes = 0;
             self.is_incomplete = true;
+            self.covers_volume = false;
         }
         self.bytes += self.masks.add(mask::values(request));
         self.masked.clear();

@@ -114,7 +114,11 @@ impl Drill {
     async fn quote_secrets(&self, rng: &mut RngStream) -> Result<(), BoxError> {
         self.client.set_secret("a:db", format!("{SECRET} {}", rng.bits())).await?;
         for (name, command) in [("a:sick", SICK), ("a:crashes", CRASHES_LATE)] {
-            self.client.put_job(talker(name, command, *rng.pick(&[OnChange::Nothing, OnChange::Signal])), None).await?;
+            let mut spec = talker(name, command, *rng.pick(&[OnChange::Nothing, OnChange::Signal]));
+            if rng.chance(500) {
+                parts(&mut spec).2.volumes.push("data".into());
+            }
+            self.client.put_job(spec, None).await?;
         }
         for _ in 0..6 {
             sleep(Duration::from_millis(rng.range(0, 10_000))).await;

@@ -7,7 +7,7 @@ use cairn_model::limits::{
     NAMESPACE_SECRETS_BYTES_MAX, NAMESPACE_SECRETS_MAX, PROXY_SECRETS_BYTES_MAX, PROXY_SECRETS_MAX,
 };
 use cairn_model::proto::v1::change_secret::Verb;
-use cairn_model::proto::v1::{CertificateFacts, ChangeSecret, ChangeSecretReply, SealedValue, SecretRow};
+use cairn_model::proto::v1::{ChangeSecret, ChangeSecretReply, SealedValue, SecretRow};
 use cairn_model::rules::format;
 use cairn_model::rules::namespace;
 use cairn_model::rules::route::PROXY_NAMESPACE;
@@ -35,9 +35,9 @@ pub(crate) fn change<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret) -> Ou
         (Verb::Reseal, Some(row), _) if row.revision != request.resealed_revision => Ok(()),
         (Verb::Set | Verb::Reseal, _, None) => Err(RefusalDetail::SealingKeyMissing { member: request.server }),
         (Verb::Reseal, Some(row), Some(value)) => {
-            Ok(store(apply, secret, value, row.set_at_ms, row.certificate.clone())?)
+            Ok(store(apply, secret, value, row.clone())?)
         }
-        (Verb::Set, _, Some(value)) => set(apply, request, value)?,
+        (Verb::Set, _, Some(value)) => set(apply, request, value, before.is_some())?,
     };
     if done.is_ok() && before.is_some() {
         forget_unused_keys(apply)?;
@@ -45,7 +45,7 @@ pub(crate) fn change<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret) -> Ou
     Ok(done.map(|()| ChangeSecretReply { existed: before.is_some() }))
 }
 
-fn set<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret, value: &SealedValue) -> Outcome<'a, ()> {
+fn set<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret, value: &SealedValue, exists: bool) -> Outcome<'a, ()> {
     let secret = &request.name;
     let (namespace, name) = namespace::split(secret);
     let mut others = list(&apply.rows, namespace)?;
@@ -62,17 +62,17 @@ fn set<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret, value: &SealedValue
     if bytes > bytes_max {
         return Ok(Err(RefusalDetail::SecretsTooLarge { namespace, bytes, limit: bytes_max }));
     }
-    let now = calendar::now(&apply.head).unwrap_or_default();
-    store(apply, secret, value, now.0, request.certificate.clone()).map(Ok)
+    let row = SecretRow {
+        set_at_ms: calendar::now(&apply.head).unwrap_or_default().0,
+        certificate: request.certificate.clone(),
+        was_replaced: exists && apply.has(format::SHARED_PROXY),
+        ..SecretRow::default()
+    };
+    store(apply, secret, value, row).map(Ok)
 }
 
-fn store(
-    apply: &mut Apply<'_>,
-    secret: &str,
-    value: &SealedValue,
-    set_at_ms: u64,
-    certificate: Option<CertificateFacts>,
-) -> Result<(), Fault> {
+/// `row` has what is known of the plain value.
+fn store(apply: &mut Apply<'_>, secret: &str, value: &SealedValue, row: SecretRow) -> Result<(), Fault> {
     apply.head.secret_changes += 1;
     if !apply.head.sealing_keys.contains(&value.sealing_key) {
         apply.head.sealing_keys.push(value.sealing_key.clone());
@@ -80,10 +80,9 @@ fn store(
     let row = SecretRow {
         name: namespace::qualify("", secret),
         revision: apply.head.secret_changes,
-        set_at_ms,
-        certificate,
         sealing_key: value.sealing_key.clone(),
         sealed_bytes: value.sealed.len() as u64,
+        ..row
     };
     SECRETS.put(&mut apply.rows, key_of(secret), &row)?;
     SEALED_VALUES.put(&mut apply.rows, key_of(secret), value)

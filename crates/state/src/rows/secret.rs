@@ -79,6 +79,16 @@ pub fn awaited(head: &Head, rows: &View, task: &Task) -> Result<Option<String>, 
     Ok(missing(&Store::of(head, rows), task)?.map(|key| format!("the key {key} does not exist")))
 }
 
+/// Whether a secret that a task reads has had another value.
+pub fn has_former_values(rows: &impl Read, task: &Task) -> Result<bool, Fault> {
+    for name in task.options.iter().flat_map(used) {
+        if find(rows, &namespace::qualify(namespace::of_task(task), name))?.is_some_and(|row| row.was_replaced) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// The first missing key among those that a task's variables and templates need.
 ///
 /// # Errors

@@ -82,6 +82,7 @@ pub fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
         is_made: volume.is_made,
         waits_for,
         release: instance.release,
+        has_former_secrets: false,
     });
     Ok(())
 }
