@@ -342,7 +342,8 @@ impl Shim {
     fn quote(&self, dir: &AttemptDir, ledger: &Ledger) -> Option<String> {
         let files = self.loaded.fixed.iter().chain(&self.loaded.replaceable).chain(&dir.files.replaceable);
         let texts = dir.launch.secrets.iter().chain(files).map(|(_, text)| &**text);
-        let mut secrets = Vec::from_iter(texts.filter(|text| text.contains(SECRET)).map(|text| cut(text, 60).to_owned()));
+        let mut secrets =
+            Vec::from_iter(texts.filter(|text| text.contains(SECRET)).map(|text| cut(text, 60).to_owned()));
         if let Some(secret) = secrets.first().filter(|_| !dir.launch.volume.is_empty()) {
             secrets.insert(0, ledger.first_secret_on(&dir.launch.volume, secret));
         }

@@ -25,7 +25,7 @@ pub use self::clock::{SystemClock, wall_ms};
 pub use self::net::failure::ConnectionFailure;
 pub use self::net::tls::{Flaw, Tls, crypto_provider};
 #[doc(hidden)]
-pub use self::net::web::channel as web_channel;
+pub use self::net::web::{channel as web_channel, system_authorities};
 pub use self::net::{Sockets, route_to};
 pub use self::process::signals::{block_stop_signals, interrupted, reload_signal, stop_signal};
 pub use self::process::spawn::Tasks;

@@ -11,7 +11,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::error::X509Error;
-use x509_parser::extensions::GeneralName;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::oid_registry::OID_PKCS1_RSASSAPSS;
 
 const ISSUER_BYTES_MAX: usize = 200;
@@ -28,7 +28,7 @@ pub(super) fn inspect(pem: &[u8]) -> Option<CertificateFacts> {
     if pem.len() > CERTIFICATE_BYTES_MAX {
         return Some(failed(format!("it has {} bytes; at most {CERTIFICATE_BYTES_MAX}", pem.len())));
     }
-    Some(read(&text).unwrap_or_else(|error| failed(error.into())))
+    Some(read(&text, cairn_sys::system_authorities()).unwrap_or_else(|error| failed(error.into())))
 }
 
 fn text_of(pem: &[u8]) -> String {
@@ -40,10 +40,35 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     rest.is_empty().then_some(certificate)
 }
 
-/// Checks the signatures from a certificate upwards, as far as the chain has the issuers.
-fn is_signed_along<'a>(mut certificate: &'a X509Certificate<'a>, issuers: &'a [X509Certificate<'a>]) -> bool {
-    for _ in issuers {
-        let named = Vec::from_iter(issuers.iter().filter(|it| it.subject() == certificate.issuer()));
+/// Whether a certificate names a root as its issuer. A CA may have had several keys under one name, of which a machine
+/// trusts only some, so the ids of the keys must be equal, too.
+fn names_root(certificate: &X509Certificate<'_>, root: &X509Certificate<'_>) -> bool {
+    let wanted = certificate.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::AuthorityKeyIdentifier(authority) => authority.key_identifier.as_ref().map(|id| id.0),
+        _ => None,
+    });
+    let own = root.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),
+        _ => None,
+    });
+    root.subject() == certificate.issuer() && (wanted.is_none() || wanted == own)
+}
+
+/// Checks the signatures from a certificate upwards, as far as the chain or the roots have the issuers.
+fn is_signed_along<'a>(
+    mut certificate: &'a X509Certificate<'a>,
+    issuers: &'a [X509Certificate<'a>],
+    roots: &'a [X509Certificate<'a>],
+) -> bool {
+    for _ in 0..=issuers.len() {
+        // Clients do not check a root's own signature.
+        if certificate.subject() == certificate.issuer() {
+            break;
+        }
+        let mut named = Vec::from_iter(issuers.iter().filter(|it| it.subject() == certificate.issuer()));
+        if named.is_empty() {
+            named.extend(roots.iter().filter(|root| names_root(certificate, root)));
+        }
         // The verifier knows only one of RSA-PSS's lengths of salt.
         let is_checkable = certificate.signature_algorithm.algorithm != OID_PKCS1_RSASSAPSS;
         if named.is_empty() || !is_checkable {
@@ -88,7 +113,8 @@ pub(super) fn normalize(pem: &[u8]) -> Option<String> {
     Some(normal)
 }
 
-fn read(text: &str) -> Result<CertificateFacts, &'static str> {
+/// `roots` are the authorities that this machine trusts. A chain usually leaves out its root.
+fn read(text: &str, roots: &[CertificateDer<'_>]) -> Result<CertificateFacts, &'static str> {
     // Parsers differ in which blocks they see, unless each marker has a line of its own.
     let is_marker = |line: &str| {
         let label = line.strip_prefix("-----").and_then(|rest| rest.trim_end().strip_suffix("-----"));
@@ -111,10 +137,12 @@ fn read(text: &str) -> Result<CertificateFacts, &'static str> {
     if text.matches("CERTIFICATE-----").count() != 2 * chain.len() {
         return Err("a certificate of its chain lacks a BEGIN or an END, or is no plain CERTIFICATE");
     }
-    if !is_signed_along(&certificate, &issuers) {
+    let roots = Vec::from_iter(roots.iter().filter_map(parse));
+    if !is_signed_along(&certificate, &issuers, &roots) {
         return Err("a certificate of its chain is damaged, or was not signed by the one that has its issuer's name");
     }
-    let has_issuer = issuers.iter().chain([&certificate]).any(|it| it.subject() == certificate.issuer());
+    let has_issuer = issuers.iter().chain([&certificate]).any(|it| it.subject() == certificate.issuer())
+        || roots.iter().any(|root| names_root(&certificate, root));
     let missing_issuer = if has_issuer { String::new() } else { certificate.issuer().to_string() };
     if certificate.raw_serial().first().is_some_and(|byte| *byte >= 0x80) {
         return Err("its serial number is negative, which Traefik refuses");
@@ -170,6 +198,32 @@ mod tests {
         assert!(facts(one.cert.pem() + &other.signing_key.serialize_pem()).error.contains("is not that of"));
         assert!(facts(format!(" {}{whole}", other.cert.pem())).error.contains("alone on its line"));
         assert_eq!(inspect(b"a password"), None);
+    }
+
+    #[test]
+    fn the_last_signature_is_checked_against_the_machines_roots() {
+        let params = |name: &str| {
+            let mut params = rcgen::CertificateParams::new(["a.test".into()]).unwrap();
+            params.distinguished_name.push(rcgen::DnType::CommonName, name);
+            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            params.use_authority_key_identifier_extension = true;
+            params
+        };
+        let [root_key, other_key, middle_key, key] = [(); 4].map(|()| rcgen::KeyPair::generate().unwrap());
+        let root = rcgen::CertifiedIssuer::self_signed(params("Root"), root_key).unwrap();
+        let namesake = params("Root").self_signed(&other_key).unwrap();
+        let middle = rcgen::CertifiedIssuer::signed_by(params("Middle"), middle_key, &root).unwrap();
+        let leaf = params("a.test").signed_by(&key, &middle).unwrap().pem();
+        let check = |middle: &[u8], root: &CertificateDer<'_>| {
+            let middle =
+                format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", STANDARD.encode(middle));
+            read(&format!("{leaf}{middle}{}", key.serialize_pem()), std::slice::from_ref(root)).map(drop)
+        };
+        assert_eq!(check(middle.der(), root.der()), Ok(()));
+        assert_eq!(check(middle.der(), namesake.der()), Ok(()));
+        let mut damaged = middle.der().to_vec();
+        *damaged.last_mut().unwrap() ^= 1;
+        assert!(check(&damaged, root.der()).unwrap_err().contains("is damaged"));
     }
 
     #[test]

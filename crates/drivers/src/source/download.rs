@@ -16,7 +16,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Downloads into a temporary file. A server's certificate must be from an authority of the operating system.
 pub fn get(url: &str, bytes_max: u64) -> io::Result<Held> {
-    let roots = rustls_native_certs::load_native_certs().certs;
+    let roots = cairn_sys::system_authorities();
     let roots: Vec<_> = roots.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(cairn_sys::crypto_provider())

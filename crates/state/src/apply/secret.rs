@@ -34,9 +34,7 @@ pub(crate) fn change<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret) -> Ou
         // The server has resealed a value that is not the secret's any more.
         (Verb::Reseal, Some(row), _) if row.revision != request.resealed_revision => Ok(()),
         (Verb::Set | Verb::Reseal, _, None) => Err(RefusalDetail::SealingKeyMissing { member: request.server }),
-        (Verb::Reseal, Some(row), Some(value)) => {
-            Ok(store(apply, secret, value, row.clone())?)
-        }
+        (Verb::Reseal, Some(row), Some(value)) => Ok(store(apply, secret, value, row.clone())?),
         (Verb::Set, _, Some(value)) => set(apply, request, value, before.is_some())?,
     };
     if done.is_ok() && before.is_some() {

@@ -19,12 +19,17 @@ use super::{CONNECT_TIMEOUT, KEEPALIVE};
 /// Shorter than the five seconds after which Node.js and uvicorn close an idle connection of HTTP/1.1.
 const IDLE_HTTP1: Duration = Duration::from_secs(3);
 
+/// The certificate authorities of the operating system, as they were at the first call.
+pub fn system_authorities() -> &'static [CertificateDer<'static>] {
+    static SYSTEM: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
+    SYSTEM.get_or_init(|| rustls_native_certs::load_native_certs().certs)
+}
+
 /// A server's certificate must be from an authority of the operating system, or from one of `authorities` in PEM.
 pub fn channel(url: &http::Uri, is_http1: bool, authorities: &str) -> Channel {
-    static SYSTEM: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
     let mut roots = RootCertStore::empty();
     if url.scheme_str() == Some("https") {
-        let system = SYSTEM.get_or_init(|| rustls_native_certs::load_native_certs().certs).iter().cloned();
+        let system = system_authorities().iter().cloned();
         roots.add_parsable_certificates(system.chain(CertificateDer::pem_slice_iter(authorities.as_bytes()).flatten()));
     }
     let tls = ClientConfig::builder_with_provider(crate::crypto_provider());
