@@ -20,8 +20,10 @@ pub const WORKER_MESSAGE_BYTES_MAX: usize = 96 * 1024 * 1024;
 pub const FORMER_HOSTS_MAX: usize = 1_000;
 /// Grants of domains.
 pub const DOMAIN_GRANTS_MAX: usize = 1_000;
-/// Ports that are open on every worker.
-pub const FORWARDED_PORTS_MAX: usize = 80;
+/// Ports that are open on every worker. The default share of a namespace is as many as a whole cluster had before.
+pub const FORWARDED_PORTS_MAX: usize = 4 * OLD_FORWARDED_PORTS_MAX;
+/// The addresses behind all those ports. Beyond this, each port gets an equal part.
+pub const FORWARDS_BACKENDS_BYTES_MAX: usize = OLD_FORWARDED_PORTS_MAX * ROUTE_BACKENDS_BYTES_MAX;
 /// Such ports before format 10.
 pub const OLD_FORWARDED_PORTS_MAX: usize = 64;
 /// A certificate chain with its key, in PEM.

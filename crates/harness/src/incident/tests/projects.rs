@@ -182,6 +182,26 @@ fn only_an_exit_of_its_own_finishes_a_service() {
 }
 
 #[test]
+fn a_team_has_as_many_ports_on_every_worker_as_a_released_cluster() {
+    let mut it = World::at(Kind::Plain, Room::Ample, Moment::Steady);
+    let mut open = |name: &str, number| {
+        let spec = side(|_, options| {
+            let mapping = v1::PortMapping { name: "tcp".into(), is_everywhere: true, ..Default::default() };
+            options.ports = vec![v1::Port { name: "tcp".into(), number }];
+            options.network = Some(v1::ContainerNetwork { ports: vec![mapping], ..Default::default() });
+        });
+        let spec = Some(JobSpec { name: name.into(), ..spec });
+        it.cluster.request(Command::PutJob(v1::PutJob { spec, ..Default::default() }))
+    };
+    for number in 2_000..2_064 {
+        open(&format!("team:port{number}"), number).unwrap();
+    }
+    let refusal = open("team:more", 3_000).unwrap_err();
+    assert!(refusal.contains("its share is 64"), "{refusal}");
+    open("other", 3_000).unwrap();
+}
+
+#[test]
 fn names_reach_starting_instances_only_on_request() {
     for is_asked in [false, true] {
         let mut it = World::at(Kind::Plain, Room::Ample, Moment::Steady);

@@ -9,7 +9,7 @@ mod shares;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_model::error::Fault;
-use cairn_model::limits::{ROUTE_BACKENDS_BYTES_MAX, TABLE_BACKENDS_BYTES_MAX};
+use cairn_model::limits::{FORWARDS_BACKENDS_BYTES_MAX, ROUTE_BACKENDS_BYTES_MAX, TABLE_BACKENDS_BYTES_MAX};
 use cairn_model::proto::v1::health_check::Way;
 use cairn_model::proto::v1::{
     AcmeAccount, Backend, CertificateFacts, CertificateOrder, DomainGrant, ForwardedPort, Head, HealthCheck, Job,
@@ -162,7 +162,9 @@ pub fn table(head: &Head, rows: &impl Read) -> Result<RoutingTable, Fault> {
 /// The ports that are open on every worker, each with the workers that have an instance of its job.
 pub fn forwards(head: &Head, rows: &impl Read) -> Result<Vec<(ForwardedPort, BTreeSet<u64>)>, Fault> {
     let mut forwards = Vec::new();
-    for claim in PORT_CLAIMS.all().values(rows)? {
+    let claims = PORT_CLAIMS.all().values(rows)?;
+    let bytes_max = ROUTE_BACKENDS_BYTES_MAX.min(FORWARDS_BACKENDS_BYTES_MAX / claims.len().max(1));
+    for claim in claims {
         let mut backends = BTreeMap::new();
         for task in published(head, rows, &claim.job)? {
             if let Some(port) = ports(&task).iter().find(|port| port.number == claim.number) {
@@ -173,7 +175,7 @@ pub fn forwards(head: &Head, rows: &impl Read) -> Result<Vec<(ForwardedPort, BTr
             let instances = service::instances(rows, &claim.job)?;
             let holders = instances.iter().filter_map(task::current).map(|attempt| attempt.worker).collect();
             let mut backends = backends.into_values().collect();
-            truncate(&mut backends, ROUTE_BACKENDS_BYTES_MAX);
+            truncate(&mut backends, bytes_max);
             forwards.push((
                 ForwardedPort { number: claim.number, is_udp: claim.is_udp, backends, is_held: false },
                 holders,
