@@ -14,7 +14,10 @@ fn a_held_restore_keeps_a_newer_database_running_until_its_file_is_deployed() {
     let dir = site.dir.path().to_owned();
     let path = |name: &str| dir.join(name).display().to_string();
     fs::write(path("tool"), "an artifact").unwrap();
-    site.write_ledger("artifacts = ['tool']");
+    site.write_ledger(
+        "artifacts = ['tool']\nbackup = { to = 'DIR/repositories/db', env = { RESTIC_PASSWORD = '{key:password}' } }",
+    );
+    site.cairn(0, "kv put password sesame");
     site.cairn(0, "job run db.toml --var release=16");
 
     let key = cairn_drivers::storage::encrypted::generate_identity();
@@ -49,9 +52,11 @@ fn a_held_restore_keeps_a_newer_database_running_until_its_file_is_deployed() {
         "1 blobs",
     );
     site.says(0, "snapshot restore last.backup --data-dir unheld", "--hold");
+    site.says(0, "snapshot restore last.backup --data-dir copy", "job db: it stores backups in the original");
     site.cairn(0, "snapshot restore last.backup --data-dir n4 --hold");
     site.server = Running::member(&dir, "n4", "127.0.0.1:0", &["--role", "server"]);
     site.says(1, "restore release", "worker missing");
+    site.says(1, "restore release", "warning: db (repository shared)");
     site.says(0, "audit", "cluster restore");
 
     site.workers.clear();

@@ -8,7 +8,7 @@ use cairn_model::limits::RESTORE_FINDINGS_MAX;
 use cairn_model::proto::v1::{
     FormerAttempt, FormerWork, GetRestoreReply, Head, JobSpec, RestoreFinding, RestoreRecord,
 };
-use cairn_model::rules::restore::release_of;
+use cairn_model::rules::restore::{SHARES_REPOSITORY, release_of, repository_warning};
 use cairn_model::rules::schedule::Schedule;
 use cairn_model::rules::service::{hook_command, instance_of, owns_volume, volume_names, wanted};
 use cairn_model::rules::volume::owner_prefix;
@@ -46,6 +46,9 @@ pub fn status(head: &Head, rows: &View, lacks_sealing_key: bool) -> Result<GetRe
         review.check_workers()?;
         review.check_jobs(calendar::now(head).unwrap_or_default())?;
         review.check_tasks()?;
+        for job in restore::backed_up_jobs(rows)? {
+            review.note(SHARES_REPOSITORY, &job, repository_warning(&job));
+        }
         if head.runs_live > 0 {
             let text = format!(
                 "{} runs go on from the backup, and their later steps may repeat; see: cairn workflow list",

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cairn_model::proto::v1::{GetRestoreReply, RestoreFinding, RestoreHold, TokenRow};
+use cairn_model::rules::restore::SHARES_REPOSITORY;
 use cairn_sdk::client::Client;
 use clap::Subcommand;
 use serde::Serialize;
@@ -71,6 +72,11 @@ async fn release(client: &Client, force: bool, output: Output) -> Result<(), Fai
     if status.hold() == RestoreHold::Held {
         let open = Vec::from_iter(status.findings.iter().filter(|finding| finding.needs_decision));
         open.iter().for_each(|finding| tell!("{}", line(finding)));
+        // If all of its workers have come here, the original cluster runs nothing.
+        if status.findings.iter().any(|finding| finding.kind == "worker_missing") {
+            let shared = status.findings.iter().filter(|finding| finding.kind == SHARES_REPOSITORY);
+            shared.for_each(|finding| tell!("warning: {}", line(finding)));
+        }
         if !open.is_empty() && !force {
             return Err(Failure::Refused("the cluster stays held; settle what is listed, or add --force".into()));
         }

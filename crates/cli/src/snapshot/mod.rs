@@ -223,7 +223,7 @@ impl Checked {
     }
 
     /// Says what the restore undoes or repeats, and what the operator must do about it.
-    fn warn_of_later_changes(&self, tokens: &[cairn_model::proto::v1::TokenRow], holds: bool) {
+    fn warn_of_later_changes(&self, record: &cairn_model::proto::v1::RestoreRecord, holds: bool) {
         if holds {
             tell!("the cluster is held: start it, restart its workers, and see: cairn restore status");
         } else if self.state.jobs + self.state.tasks_live > 0 {
@@ -235,13 +235,16 @@ impl Checked {
             tell!(
                 "warning: jobs start at once as they were in the backup, and tasks may repeat; to review that first, {advice}"
             );
+            for job in &record.backed_up_jobs {
+                tell!("warning: job {job}: {}", cairn_model::rules::restore::repository_warning(job));
+            }
         }
         if self.state.auth_enabled {
             tell!(
                 "warning: users, passwords and roles are as in the backup; delete again those that were deleted since"
             );
         }
-        for token in tokens {
+        for token in &record.tokens {
             tell!("the token {:?} with the role {:?} is void; create it again", token.name, token.role);
         }
     }
@@ -388,7 +391,7 @@ impl Snapshot {
                         if skipped == 0 {
                             checked.warn_of_reuse();
                         }
-                        checked.warn_of_later_changes(&record.tokens, *hold);
+                        checked.warn_of_later_changes(&record, *hold);
                         for key in &checked.sealing_keys {
                             sealing = " --sealing-key FILE";
                             tell!("its secrets need the sealing key for {key}");

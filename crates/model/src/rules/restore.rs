@@ -13,6 +13,17 @@ use crate::wire::Wire;
 
 /// The variable that has an instance's [release](release_of), in hexadecimal.
 pub const RELEASE_VARIABLE: &str = "CAIRN_RELEASE";
+/// The kind of finding for a job with backups.
+pub const SHARES_REPOSITORY: &str = "repository_shared";
+
+/// What a job with backups does if the restored cluster is a copy.
+pub fn repository_warning(job: &str) -> String {
+    format!(
+        "it stores backups in the original cluster's repository, and deletes old ones there. If that cluster still runs, \
+         keep this copy held until you have stopped the job {job} in the copy"
+    )
+}
+
 /// Why a task waits in a held cluster.
 pub const IS_HELD: &str = "the cluster is held after a restore; see: cairn restore status";
 

@@ -63,6 +63,7 @@ pub(crate) fn on_restored(
         tokens,
         released_ms: 0,
         first_member: head.members_added + 1,
+        backed_up_jobs: Vec::new(),
     };
 
     let entry = rows::audit::entry(
@@ -80,7 +81,7 @@ pub(crate) fn on_restored(
     if head.format >= format::REPOSITORIES {
         super::volume::catalogs::on_restored(rows)?;
     }
-    Ok(record)
+    Ok(RestoreRecord { backed_up_jobs: rows::restore::backed_up_jobs(rows)?, ..record })
 }
 
 /// Stores what a returning worker had, and tells it the hold.

@@ -8,7 +8,7 @@ use cairn_model::rules::restore::release_of;
 use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 
-use crate::rows::{member, worker};
+use crate::rows::{job, member, worker};
 use crate::schema::{JOB_VERSIONS, RESTORES, RETURNS};
 
 /// Whether no task may be assigned, and no job's controller may run.
@@ -26,6 +26,17 @@ pub fn releases_in_backup(rows: &impl Read, record: &RestoreRecord, job: &str) -
     let mut versions = JOB_VERSIONS.under(job).values(rows)?;
     versions.retain(|version| version.put_ms <= record.backup_ms);
     Ok(versions.iter().filter_map(|version| version.spec.as_ref()).map(release_of).collect())
+}
+
+/// The jobs that would write to repositories of backups, which a copy of a cluster shares with its original.
+pub fn backed_up_jobs(rows: &impl Read) -> Result<Vec<String>, Fault> {
+    let mut names = Vec::new();
+    for row in job::all(rows)?.into_iter().filter(|row| !row.stopped) {
+        if job::version(rows, &row.name, row.version)?.is_some_and(|spec| spec.backup.is_some()) {
+            names.push(row.name);
+        }
+    }
+    Ok(names)
 }
 
 /// Calls `visit` for each worker that has returned, with its new id.
