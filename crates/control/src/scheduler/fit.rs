@@ -223,6 +223,9 @@ impl Obstacle {
         }
         match self {
             Self::Unfit(Unfit::Draining) if !row.drain_wanted => format!("start the node of worker {worker} again"),
+            Self::Unfit(unfit @ Unfit::Short { .. }) if room::kept_for_proxy(row, task).is_some() => {
+                format!("{}; that worker also keeps room for the cluster's proxy", unfit.help(worker))
+            }
             Self::Unfit(unfit) => unfit.help(worker),
             Self::Named(_) => "name another worker, or none".into(),
             Self::Constraint(_) => "change the constraint; for the workers' labels see: cairn worker list".into(),

@@ -67,7 +67,7 @@ pub fn proxy_port(worker: &Worker, task: &Task) -> Option<u32> {
 }
 
 /// The resources that are kept for the proxy while it has no attempt and no hold, which its ports show.
-fn kept_for_proxy(worker: &Worker, task: &Task) -> Option<Resources> {
+pub fn kept_for_proxy(worker: &Worker, task: &Task) -> Option<Resources> {
     let reserve = proxy_reserve(worker, task)?;
     let is_taken =
         |port: &u32| worker.ports.contains(port) || worker.holds.iter().any(|hold| hold.ports.contains(port));
