@@ -149,7 +149,7 @@ fn a_bundle_has_each_member_and_no_secret() {
     fs::write(dir.join("token"), "a-very-secret-token").unwrap();
     let first = Service::start(dir, "n1", "--token-file token --bootstrap");
     drop(Service::start(dir, "n2", &format!("--token-file token --join {}", first.node.address)));
-    first.logs("no way to a member");
+    first.logs("is unreachable");
     for what in ["kv put very-secret very-secret", "debug bundle"] {
         assert!(run_in(dir, &format!("{what} --token-file token --endpoints {}", first.node.address)).status.success());
     }
@@ -157,7 +157,7 @@ fn a_bundle_has_each_member_and_no_secret() {
         |how| text(&Command::new("tar").current_dir(dir).args([how, "cairn-debug.tar.gz"]).output().unwrap().stdout);
     assert!(tar("tzf").contains("cairn-debug/member-2/error.txt"));
     let all = tar("xzOf");
-    for part in ["cluster_id", "token_file", "cairn_raft_term", "no way to a member", "role: Leader"] {
+    for part in ["cluster_id", "token_file", "cairn_raft_term", "is unreachable", "role: Leader"] {
         assert!(all.contains(part), "{part}");
     }
     assert!(!all.contains("very-secret"));

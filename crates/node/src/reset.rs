@@ -82,7 +82,7 @@ pub(crate) async fn leave(io: &Io, keeps_attempts: bool) -> Result<(), Fault> {
     if let Some(launcher) = &io.launcher {
         let identity = Log::open(&*io.disk).and_then(|log| log.identity()).ok().flatten();
         if let Some(Err(error)) = identity.map(|identity| former::record(io, &**launcher, identity)) {
-            tracing::warn!(%error, "a restored cluster will not be told what this node has run");
+            tracing::warn!(%error, "cannot save this node's report for a restored cluster");
         }
         // The report of a worker that is still held names the identity under which its attempts run.
         let has_report = former::has_attempts(io).unwrap_or(false) && io.disk.size(REPORT_FILE).is_ok_and(|it| it > 0);
@@ -92,7 +92,7 @@ pub(crate) async fn leave(io: &Io, keeps_attempts: bool) -> Result<(), Fault> {
             end_work(io).await?;
         }
         if !has_report && let Err(fault) = write_report(&*io.disk) {
-            tracing::warn!(%fault, "the cluster will not be told that this node's tasks have ended");
+            tracing::warn!(%fault, "cannot report the end of this node's tasks to the cluster");
         }
     }
     let what = || format!("reset {}", io.disk.describe());

@@ -86,7 +86,7 @@ impl Allowances {
             self.paused.insert(*id, unchanged.copied().unwrap_or(Pause { matched: *matched, since: now }));
             if !was_paused.contains_key(id) {
                 sometimes!("a follower with a full disk got no entries");
-                tracing::warn!(member = %id, "a follower's disk is nearly full: it gets no entries until it has room");
+                tracing::warn!(member = %id, "a follower's disk is nearly full: replication to it pauses until it has free space");
             }
         }
     }

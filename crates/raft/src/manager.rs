@@ -174,7 +174,7 @@ pub fn start<M: StateMachine, S: Snapshots>(
     let status = core.status();
     let shared = Arc::new(Shared::new(status.clone(), cluster_time, io.clock.now(), transport.report.clone()));
     if removed && core.left_leading() {
-        tracing::warn!("this member was removed while it led: it waits until another member says so");
+        tracing::warn!("this member was removed while it was the leader; waiting for another member to confirm that");
     } else if removed {
         shared.note_removed();
     }
@@ -396,7 +396,7 @@ impl Manager {
             self.succession.on_message(&message, now);
             if let Err(error) = self.reads.step(&mut self.core, message, now) {
                 sometimes!("a message made no sense and was refused");
-                tracing::error!(%error, "a message was refused");
+                tracing::error!(%error, "Raft rejected a message");
             }
         }
         // Effects before proposals: a leader that lost its term must not append to it.
@@ -747,7 +747,7 @@ impl Manager {
             sometimes!(stall == Stall::Log, "a leader whose log did not get on asked another to lead");
             sometimes!(stall == Stall::State, "a leader whose state did not get on asked another to lead");
             let what = if stall == Stall::Log { "log" } else { "state" };
-            tracing::warn!("this member leads, and its {what} is too slow; another is asked to lead");
+            tracing::warn!("the leader's {what} is too slow: transferring leadership");
         }
     }
 

@@ -264,7 +264,7 @@ impl Drop for Copied {
         drop(file);
         // The next start removes any leftover file.
         if let Err(error) = self.disk.remove(&name) {
-            tracing::warn!(%error, "a copy of the state is not removed");
+            tracing::warn!(%error, "cannot remove a copy of the state file");
         }
     }
 }
@@ -327,7 +327,7 @@ impl<S: Snapshots> SnapshotOwner<S> {
                 Ok(Some(snapshot))
             }
             Err(fault) => {
-                tracing::error!(%fault, "no snapshot can be taken for a member that is behind the log");
+                tracing::error!(%fault, "cannot take a snapshot for a lagging member");
                 let _ = self.disk.remove(&name);
                 Ok(None)
             }
@@ -340,7 +340,7 @@ impl<S: Snapshots> SnapshotOwner<S> {
         let Some(Taken { chunks: Chunks { name, file, .. }, .. }) = self.taken.take() else { return };
         drop(file);
         if let Err(error) = self.disk.remove(&name) {
-            tracing::warn!(%error, "an old snapshot is not removed");
+            tracing::warn!(%error, "cannot remove an old snapshot");
         }
     }
 
@@ -372,7 +372,7 @@ impl<S: Snapshots> SnapshotOwner<S> {
             // If the caller has gone, dropping the copy removes its file.
             Ok((chunks, of)) => drop(reply.send(Copied { of, chunks: Some(chunks), disk: self.disk.clone() })),
             Err(fault) => {
-                tracing::warn!(%fault, "the state is not copied");
+                tracing::warn!(%fault, "cannot copy the state file");
                 let _ = self.disk.remove(&name);
             }
         }
@@ -395,7 +395,7 @@ impl<S: Snapshots> SnapshotOwner<S> {
                     Ok(()) => snapshots.begin(index)?,
                     // The leader offers it again every second.
                     Err(_) if self.refused.replace(index) == Some(index) => {}
-                    Err(why) => tracing::warn!(%index, why, "there is no room for the leader's snapshot"),
+                    Err(why) => tracing::warn!(%index, why, "not enough disk space for the leader's snapshot"),
                 }
                 let _ = reply.send(room);
             }
@@ -491,7 +491,7 @@ pub(crate) async fn fetch(
     let finished = ask(&jobs, |reply| SnapshotJob::Finish { digest, reply }).await;
     match finished {
         Ok(()) => tracing::info!(%from, %index, chunks, "a snapshot is here"),
-        Err(ref why) => tracing::warn!(%from, %index, why, "a snapshot is not what it should be"),
+        Err(ref why) => tracing::warn!(%from, %index, why, "a received snapshot has failed its verification"),
     }
     finished.is_ok()
 }

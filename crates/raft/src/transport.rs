@@ -338,7 +338,7 @@ async fn run_stream(
                     let why = ChannelError::explain(&status);
                     // Both streams usually fail together, and one warning is enough.
                     if *content == Content::Control && failures.is_news(&why, io.clock.now()) {
-                        tracing::warn!(to = %hello.to, %address, why, "there is no way to a member");
+                        tracing::warn!(%address, why, "member {} is unreachable", hello.to);
                     }
                 }
                 Either::Left((Ok(_), _)) => tracing::debug!(to = %hello.to, "peer closed the stream"),

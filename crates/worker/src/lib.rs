@@ -352,11 +352,11 @@ impl Worker {
         match self.shared.io.clock.timeout(patience, self.shared.extend_for_restart()).await {
             Ok(Ok(())) => {}
             Ok(Err(refusal)) => {
-                tracing::warn!(?refusal, "tasks cannot be kept, and are ended");
+                tracing::warn!(?refusal, "cannot extend the lease for --keep-tasks: stopping the tasks");
                 self.drain(patience, false).await;
             }
             Err(_) => {
-                tracing::warn!("tasks cannot be kept in time, and are ended");
+                tracing::warn!("timed out extending the lease for --keep-tasks: stopping the tasks");
                 self.drain(patience, false).await;
             }
         }

@@ -220,6 +220,6 @@ pub(crate) async fn clean_up(shared: &Shared, is_removed: bool) {
     if let Some(overlay) = shared.overlay.as_ref().filter(|_| is_empty)
         && let Err(error) = overlay.ask(|overlay| overlay.reconcile(&Topology::default())).await
     {
-        tracing::warn!(%error, "the devices of private networks stay until the next start");
+        tracing::warn!(%error, "cannot remove the devices of private networks; retrying at the next start");
     }
 }

@@ -51,7 +51,7 @@ impl Archive for Directory {
     fn expire(&self, names: &[String]) {
         for name in names {
             if let Err(error) = user_files::remove(&self.dir.join(name)) {
-                tracing::warn!(name, %error, "an old backup stays");
+                tracing::warn!(name, %error, "cannot delete an old backup");
             }
         }
     }

@@ -719,6 +719,6 @@ fn remove_in_background(dir: PathBuf) {
         }
     });
     if let Err(error) = removal {
-        tracing::warn!(%error, "the directory of an attempt stays until the next start");
+        tracing::warn!(%error, "cannot remove the directory of an attempt; retrying at the next start");
     }
 }

@@ -62,7 +62,7 @@ impl Known {
     /// A change holds even if its file cannot be written, or a full disk would start one maintenance after the other.
     fn store(&self, row: &Repository) {
         if let Err(error) = write(&*self.server.io.disk, row) {
-            tracing::warn!(file = FILE, %error, "what is known of the backups' repository will not survive a restart");
+            tracing::warn!(file = FILE, %error, "cannot save the status of the backups' repository");
         }
         with_status(&self.server, |it| it.maintenance.clone_from(&row.maintenance));
     }

@@ -239,7 +239,7 @@ impl Copy {
 /// Logs a failed defragmentation and deletes the new file. The old file stays in use.
 pub(crate) fn not_written(fault: &Fault, disk: &dyn Disk) -> Result<Step, Fault> {
     sometimes!("a state could not be written anew");
-    tracing::warn!(%fault, "the state is not written anew");
+    tracing::warn!(%fault, "defragmentation has failed");
     remove_file(disk, NEW_FILE)?;
     Ok(Step::Failed)
 }

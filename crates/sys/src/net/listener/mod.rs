@@ -92,7 +92,7 @@ impl Socket {
             let stream = match self.socket.accept().await.and_then(|(stream, _)| prepared(stream)) {
                 Ok(stream) => stream,
                 Err(error) => {
-                    tracing::warn!(%error, "a connection was not accepted");
+                    tracing::warn!(%error, "cannot accept a connection");
                     if matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EMFILE | Errno::ENFILE)) {
                         table.close_idlest();
                     }
