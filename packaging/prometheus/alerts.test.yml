@@ -136,6 +136,7 @@ tests:
       - { series: 'cairn_problem{job="certificate_expires",instance="n1",kind="certificate_expires",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="token_expires",instance="n1",kind="token_expires",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="logs_unshipped",instance="n1",kind="logs_unshipped",name="x"}', values: 1x30 }
+      - { series: 'cairn_problem{job="webhook_failing",instance="n1",kind="webhook_failing",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="backup_stale",instance="n1",kind="backup_stale",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="restore_held",instance="n1",kind="restore_held",name="x"}', values: 1x30 }
       - { series: 'cairn_problem{job="volume_backup",instance="n1",kind="volume_backup",name="x"}', values: 1x30 }
@@ -252,6 +253,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: logs_unshipped, name: x }
             exp_annotations: { summary: "The collector takes no output from worker x." }
+      - alertname: CairnWebhookFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: webhook_failing, name: x }
+            exp_annotations: { summary: "The webhook for problems takes no messages." }
       - alertname: CairnBackupStale
         eval_time: 20m
         exp_alerts:

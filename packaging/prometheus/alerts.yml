@@ -85,6 +85,11 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "The collector takes no output from worker {{ $labels.name }}." }
+      - alert: CairnWebhookFailing
+        expr: max by (job, name) (cairn_problem{kind="webhook_failing"})
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "The webhook for problems takes no messages." }
       - alert: CairnBackupStale
         expr: max by (job, name) (cairn_problem{kind="backup_stale"})
         for: 10m

@@ -133,6 +133,10 @@ fn a_volume_is_backed_up_while_it_changes_and_restored_after_its_worker_has_died
     site.stop_tasks("w2");
     site.add_worker("w3");
     until("the home is offline", || site.cairn(0, "worker list").contains("offline"));
+    until("the remedy is the restore", || {
+        let problems = site.server.status()["problems"].to_string();
+        problems.contains("That loses what was written since") && problems.contains("cairn volume restore db/0")
+    });
     let restored = site.json("volume restore db/0");
     assert_eq!((&restored["home"], &restored["backup"]["id"]), (&3.into(), &listed[1]["id"]));
     assert_one_moment(&site.read("found"));

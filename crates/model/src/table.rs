@@ -96,6 +96,7 @@ tables! {
     Repositories = "repositories",
     Catalogs = "catalogs",
     ExecutorEvents = "executor events",
+    Problems = "problems",
 }
 
 impl Table {

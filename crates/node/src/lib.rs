@@ -33,6 +33,7 @@ mod join;
 pub mod needed_blobs;
 mod observe;
 mod peers;
+mod problems;
 mod relay;
 pub mod remote;
 mod reset;
@@ -47,6 +48,7 @@ mod start;
 pub mod state_machine;
 mod trials;
 pub mod watchdog;
+mod webhook;
 mod worker_only;
 
 use std::sync::{Arc, Mutex};

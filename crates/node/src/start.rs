@@ -180,7 +180,7 @@ impl NodeBuilder {
         }
         needed_blobs::protect(&server);
         let health = Health::default();
-        let handler = api::handler(&server, &health, self.events_max, self.program, founding);
+        let (handler, surveyor) = api::handler(&server, &health, self.events_max, self.program, founding);
         let (serving, listening) = Serving::start(&io, listener, handler.clone(), self.threads);
         let overload = controllers::Overload::default();
         let seen_overload = overload.clone();
@@ -196,6 +196,8 @@ impl NodeBuilder {
             controllers::spawn(&server, "sweeps", controllers::sweep),
             controllers::spawn(&server, "runs", controllers::turn_runs),
             controllers::spawn(&server, "deploys", crate::deploys::run),
+            controllers::spawn(&server, "problems", move |server| crate::problems::record(server, surveyor.clone())),
+            controllers::spawn(&server, "webhook", crate::webhook::run),
             controllers::spawn(&server, "suspicion", move |server| {
                 cairn_server::suspicion::run(server, self.election_timeout)
             }),

@@ -68,7 +68,9 @@ fn tasks(asked: &Browse, worker: u64, rows: &View, rights: Rights<'_>) -> Result
 fn runs(asked: &Browse, workflow: &str, rows: &View, rights: Rights<'_>) -> Result<BrowseReply, NoAnswer> {
     let mut page = Page::new(asked);
     workflow::runs_of(workflow).each(rows, |mut run| {
-        if workflow::may_view(rights, &run.workflow, &run.id) {
+        let is_in_time =
+            run.started_at_ms >= asked.since_ms && (asked.until_ms == 0 || run.started_at_ms < asked.until_ms);
+        if is_in_time && workflow::may_view(rights, &run.workflow, &run.id) {
             let name = format!("{}/{}", run.workflow, run.id);
             (run.timers, run.children, run.promises) = Default::default();
             // One failing step is enough to list the run as failing.

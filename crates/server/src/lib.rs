@@ -58,6 +58,7 @@ mod listing;
 mod objects;
 pub mod pool;
 mod prepare;
+mod problems;
 mod propose;
 pub mod query;
 pub mod read;

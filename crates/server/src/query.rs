@@ -169,6 +169,10 @@ impl Server {
                 Kind::ReadExecutorEvents(read) => {
                     told(Box::pin(self.read_executor_events(options, caller, read)).await?, Answer::ReadExecutorEvents)
                 }
+                Kind::GetWebhook(get) => told(self.read(options, caller, get).await?, Answer::GetWebhook),
+                Kind::ListProblemChanges(list) => {
+                    told(self.read(options, caller, list).await?, Answer::ListProblemChanges)
+                }
                 Kind::Browse(browse) => told(self.read(options, caller, browse).await?, Answer::Browse),
                 Kind::WhoAmI(_) => told(self.read(options, caller, Identify(caller.label())).await?, Answer::WhoAmI),
             })

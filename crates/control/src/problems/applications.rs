@@ -22,7 +22,9 @@ pub fn examine(report: &NodeReport, findings: &mut Findings) {
         findings.problems.push(problem(Kind::ActorNodeUnreachable, node, text));
     }
     if !report.stuck.is_empty() {
-        findings.problems.push(problem(Kind::ActorsStuck, node, stuck_text(report)));
+        findings.problems.push(
+            problem(Kind::ActorsStuck, node, stuck_text(report)).with_remedy("To end one: cairn actor kill ADDRESS"),
+        );
     }
     // The name becomes the value of a label.
     let named = report.applications.iter().filter(|it| check_name("name", &it.name).is_ok());
@@ -47,5 +49,5 @@ fn stuck_text(report: &NodeReport) -> String {
     if others > 0 {
         parts.push(format!("and {others} more"));
     }
-    format!("Actors on {} are stuck: {}. To end one: cairn actor kill ADDRESS", report.name, parts.join("; "))
+    format!("Actors on {} are stuck: {}.", report.name, parts.join("; "))
 }

@@ -18,11 +18,11 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
         all.extend(damage::of_job(head, rows, &job)?.map(|why| (Damaged::Job(job.name), why)));
     }
     for (damaged, why) in all {
-        let text = format!(
-            "The state of {damaged} is damaged: {why}. Save a backup, and then run as root: cairn cluster repair. \
-             If that cannot correct it, add --delete {damaged}"
+        let cause = format!("The state of {damaged} is damaged: {why}.");
+        let remedy = format!(
+            "Save a backup, and then run as root: cairn cluster repair. If that cannot correct it, add --delete {damaged}"
         );
-        let problem = |subject, name: &str| Problem::new(Kind::Damaged, subject, name, &text);
+        let problem = |subject, name: &str| Problem::new(Kind::Damaged, subject, name, &cause).with_remedy(&remedy);
         findings.problems.push(match damaged {
             Damaged::Job(name) => {
                 problem(Subject::Job, &name).within(Scope::Namespace(namespace::of(&name).into()), "")

@@ -8,13 +8,13 @@ use std::time::Duration;
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::limits::{FAILURES_APART, UPDATE_FAILURES};
-use cairn_model::problems::{Kind, Problem, Scope, Subject, exit_text};
+use cairn_model::problems::{Impact, Kind, Part, Problem, Scope, Subject, exit_text};
 use cairn_model::proto::v1::exit::Reason;
 use cairn_model::proto::v1::vm_status::State;
-use cairn_model::proto::v1::{Exit, Head, Job, JobSpec, ListEvents, ListJobs, RunPhase, Task, TaskPhase};
+use cairn_model::proto::v1::{Exit, Head, Job, JobSpec, ListEvents, ListJobs, RunPhase, Task, TaskPhase, Volume};
 use cairn_model::time::ClusterTime;
 use cairn_state::table::View;
-use cairn_state::{calendar, event, job, namespace, publish, service, task, vm, volume, worker};
+use cairn_state::{calendar, event, job, namespace, problem, publish, service, task, vm, volume, worker};
 
 use super::{Findings, RECENT};
 use crate::scheduler::explain_task;
@@ -78,15 +78,20 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
             let repository = super::backups::of_repository(rows, &job, &spec, today)?;
             found.extend(repository.map(|text| (Kind::BackupRepository, text)));
             found.extend(rules.stalled_order(&job)?.map(|text| (Kind::ServiceImpaired, text)));
-            if let Some((count, task)) = waiting.remove(&(namespace.clone(), name.clone()))
+            let waiting = waiting.remove(&(namespace.clone(), name.clone()));
+            if let Some((count, task)) = &waiting
                 && found.iter().all(|(kind, _)| *kind != Kind::ServiceDegraded)
             {
-                found.push((Kind::TasksWait, format!("cannot be placed: {}", rules.wait(&task, count)?)));
+                found.push((Kind::TasksWait, format!("cannot be placed: {}", rules.wait(task, *count)?)));
             }
             let (subject, noun) = if vm::of(&spec).is_some() { (Subject::Vm, "VM") } else { (Subject::Job, "Job") };
             let scope = Scope::Namespace(namespace);
             for (kind, text) in found {
                 let problem = Problem::new(kind, subject, name, format!("{noun} {name} {text}"));
+                let mut problem = rules.relate(problem, &job, &spec)?;
+                if let (Kind::TasksWait, Some((_, task))) = (kind, &waiting) {
+                    problem.remedy = remedy_for_wait(task);
+                }
                 findings.problems.push(problem.within(scope.clone(), ""));
             }
             findings.count(subject, scope, 1);
@@ -95,7 +100,8 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
     }
     for ((namespace, _), (count, task)) in waiting {
         let text = format!("Task {}", rules.wait(&task, count)?);
-        let problem = Problem::new(Kind::TasksWait, Subject::Task, &namespace, text);
+        let mut problem = Problem::new(Kind::TasksWait, Subject::Task, &namespace, text);
+        problem.remedy = remedy_for_wait(&task);
         findings.problems.push(problem.within(Scope::Namespace(namespace), task.id));
     }
     Ok(())
@@ -109,6 +115,50 @@ struct Rules<'a> {
 }
 
 impl Rules<'_> {
+    /// Adds what a job's problem depends on, and what its instances and volumes say of its impact and its remedy.
+    fn relate(&self, problem: Problem, job: &Job, spec: &JobSpec) -> Result<Problem, Fault> {
+        let own = Part::Job(job.name.clone());
+        match problem.kind {
+            Kind::ServiceFailing => return Ok(problem.needing([own])),
+            Kind::ServiceDegraded
+            | Kind::ServiceBlocked
+            | Kind::ServiceImpaired
+            | Kind::TasksWait
+            | Kind::VolumeBackup => {}
+            _ => return Ok(problem),
+        }
+        let instances = service::instances(self.rows, &job.name)?;
+        let mut volumes = volume::of_job(self.rows, job)?;
+        // A volume outlives its instance, as after a scale-down.
+        let is_used = |number| instances.iter().any(|task| !task::is_ended(task) && place(task) == Some(number));
+        volumes.retain(|volume| volume.place.is_none_or(is_used));
+        let homes = |volumes: &[Volume]| Vec::from_iter(volumes.iter().map(|volume| Part::Node(volume.home)));
+        if problem.kind == Kind::VolumeBackup {
+            // A backup that has failed has its own cause.
+            volumes.retain(|volume| volume::backups::status(volume).failed_task == 0);
+            return Ok(problem.needing(homes(&volumes)));
+        }
+        if problem.kind != Kind::ServiceDegraded {
+            return Ok(problem.needing([own]).needing(homes(&volumes)));
+        }
+        let served = BTreeSet::from_iter(instances.iter().filter(|task| publish::is_fit(task)).map(place));
+        volumes.retain(|volume| !served.contains(&volume.place));
+        let mut problem = problem.breaking(own).needing(homes(&volumes)).needing(missed_workers(&instances, &served));
+        if served.is_empty() {
+            problem = problem.with_impact(Impact::Outage, "No instance serves.");
+        }
+        let mut unserved = instances.iter().filter(|task| !task::is_ended(task) && !served.contains(&place(task)));
+        problem.is_of_node = unserved.clone().any(is_silent);
+        let today = calendar::at(self.head, self.now).unwrap_or_default();
+        if let Some(remedy) = super::volumes::remedy(self.rows, spec, &volumes, (self.now, today))? {
+            problem.is_of_node = true;
+            problem.set_remedy(&remedy);
+        } else if let Some(task) = unserved.find(|task| task.failures == 0 && self.waits(task)) {
+            problem.remedy = remedy_for_wait(task);
+        }
+        Ok(problem)
+    }
+
     /// The time since a calendar time.
     fn age(&self, calendar_ms: u64) -> Duration {
         Duration::from_millis(calendar::at(self.head, self.now).unwrap_or_default().0.saturating_sub(calendar_ms))
@@ -166,7 +216,12 @@ impl Rules<'_> {
             found.push((Kind::ServiceFailing, failing(task)));
         }
         if let Some(status) = job.status.as_ref().filter(|status| !status.blocked.is_empty()) {
-            found.push((Kind::ServiceBlocked, format!("is blocked: {}", status.blocked)));
+            // An instance that waits for its volume's worker would be listed twice.
+            let is_degraded = found.iter().any(|(kind, _)| *kind == Kind::ServiceDegraded);
+            let is_kept = |task: &Task| is_silent(task) && service::has_volume(task);
+            if !is_degraded || !instances.iter().any(is_kept) {
+                found.push((Kind::ServiceBlocked, format!("is blocked: {}", status.blocked)));
+            }
         } else if let Some(status) = job.status.as_ref().filter(|status| !status.halted.is_empty()) {
             found.push((Kind::ServiceBlocked, format!("has halted: {}", status.halted)));
         }
@@ -223,10 +278,16 @@ impl Rules<'_> {
             (None, _) if job.paused => Some("it is paused".into()),
             (None, _) => Some(format!("see cairn job status {}", job.name)),
         };
-        let what = match vm::of(spec) {
-            Some(_) => "is down".into(),
-            None => format!("has {healthy} of {wanted} instances healthy"),
+        let (subject, what) = match vm::of(spec) {
+            Some(_) => (Subject::Vm, "is down".into()),
+            None => (Subject::Job, format!("has {healthy} of {wanted} instances healthy")),
         };
+        // A start is no problem, but neither does it end one.
+        if cause.is_none()
+            && problem::is_open(self.rows, &Problem::new(Kind::ServiceDegraded, subject, &job.name, "").id())?
+        {
+            return Ok(Some(format!("{what}: it is starting again")));
+        }
         Ok(cause.map(|cause| format!("{what}: {cause}")))
     }
 
@@ -243,7 +304,7 @@ impl Rules<'_> {
             ))
         } else if is_leaving(task) {
             None
-        } else if self.waits(task) {
+        } else if self.waits(task) || task.phase() == TaskPhase::Pending && volume::has_lost_home(self.rows, task)? {
             Some(self.wait(task, 1)?)
         } else if task.phase() != TaskPhase::Pending && (is_late || instance.health_since_ms > 0) {
             let why = [&*instance.trouble, &attempt.progress].into_iter().find(|why| !why.is_empty());
@@ -258,6 +319,32 @@ impl Rules<'_> {
         let trouble = order.and_then(|order| order.progress).map(|it| it.trouble).filter(|it| !it.is_empty());
         Ok(trouble.map(|trouble| format!("waits for an order on its volume: {trouble}")))
     }
+}
+
+fn remedy_for_wait(task: &Task) -> String {
+    format!("See why each worker refuses it, and what would help: cairn task why {}", task.id)
+}
+
+fn is_silent(task: &Task) -> bool {
+    task.instance.as_ref().is_some_and(|instance| instance.silent)
+}
+
+/// The workers whose failure would explain why some of a service's instances do not serve.
+fn missed_workers(instances: &[Task], served: &BTreeSet<Option<u32>>) -> Vec<Part> {
+    let is_waiting = instances.iter().any(|task| task.phase() == TaskPhase::Pending && task.failures == 0);
+    let mut workers = Vec::new();
+    // The newest come first, because an instance may have been lost long ago, too.
+    for task in instances.iter().rev().filter(|task| !served.contains(&place(task))) {
+        let (Some(instance), last) = (&task.instance, task.attempts.last()) else { continue };
+        if !task::is_ended(task) {
+            workers.extend([instance.home, instance.pinned_to]);
+            workers.extend(task.borrowed.iter().chain(&task.more_borrowed).map(|borrowed| borrowed.home));
+        }
+        if !task::is_ended(task) && task.phase() != TaskPhase::Pending || is_waiting {
+            workers.extend(last.map(|attempt| attempt.worker));
+        }
+    }
+    workers.into_iter().filter(|id| *id > 0).map(Part::Node).collect()
 }
 
 fn place(task: &Task) -> Option<u32> {

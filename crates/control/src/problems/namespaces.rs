@@ -10,11 +10,9 @@ use super::Findings;
 pub(super) fn examine(rows: &View, findings: &mut Findings) -> Result<(), Fault> {
     for Fill { namespace, option, used, max } in namespace::fills(rows)? {
         if used > max - max.div_ceil(5) {
-            let text = format!(
-                "The namespace {namespace} uses {used} of its quota `{option}` of {max}. End runs, or run as root: \
-                 cairn namespace update {namespace} --{option} MORE"
-            );
-            let problem = Problem::new(Kind::QuotaNear, Subject::Member, "", text);
+            let cause = format!("The namespace {namespace} uses {used} of its quota `{option}` of {max}.");
+            let remedy = format!("End runs, or run as root: cairn namespace update {namespace} --{option} MORE");
+            let problem = Problem::new(Kind::QuotaNear, Subject::Member, "", cause).with_remedy(remedy);
             findings.problems.push(problem.within(Scope::Namespace(namespace.clone()), namespace));
         }
     }

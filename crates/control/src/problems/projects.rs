@@ -38,11 +38,9 @@ pub(super) fn examine(rows: &View, findings: &mut Findings) -> Result<(), Fault>
         let Some((_, job)) = missing.first() else { continue };
         let named = Vec::from_iter(missing.iter().take(NAMED_MAX).map(|(what, _)| &**what)).join(" and ");
         let more = if missing.len() > NAMED_MAX { ", and more" } else { "" };
-        let text = format!(
-            "A deploy of project {name} has ended {named}{more}. If that was a mistake, deploy the complete files. \
-             To confirm it: cairn compose up --yes"
-        );
-        let problem = Problem::new(Kind::DropUnconfirmed, Subject::Job, job, text);
+        let cause = format!("A deploy of project {name} has ended {named}{more}.");
+        let remedy = "If that was a mistake, deploy the complete files. To confirm it: cairn compose up --yes";
+        let problem = Problem::new(Kind::DropUnconfirmed, Subject::Job, job, cause).with_remedy(remedy);
         findings.problems.push(problem.within(Scope::Namespace(within.into()), ""));
     }
     Ok(())

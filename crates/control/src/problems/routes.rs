@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use cairn_model::error::Fault;
-use cairn_model::problems::{Kind, Problem, Scope, Subject};
+use cairn_model::problems::{Kind, Part, Problem, Scope, Subject};
 use cairn_model::proto::v1::{Head, WorkerStatus};
 use cairn_model::rules::namespace;
+use cairn_model::rules::route::PROXY_JOB;
 use cairn_state::table::View;
 use cairn_state::{job, route, worker};
 
@@ -23,7 +24,9 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
         let subject = if cairn_state::vm::of(&spec).is_some() { Subject::Vm } else { Subject::Job };
         let mut add = |kind, text: String| {
             let scope = Scope::Namespace(namespace::of(&job.name).into());
-            findings.problems.push(Problem::new(kind, subject, &job.name, text).within(scope, ""));
+            let proxy = Part::Job(PROXY_JOB.into());
+            let needs = if kind == Kind::RouteUnserved { vec![proxy] } else { Vec::new() };
+            findings.problems.push(Problem::new(kind, subject, &job.name, text).within(scope, "").needing(needs));
         };
         if let Some(text) = moved_ports(rows, &job, &spec)? {
             add(Kind::PortMoved, text);

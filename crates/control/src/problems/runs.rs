@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use cairn_model::error::Fault;
-use cairn_model::problems::{Kind, Problem, Scope, Subject};
+use cairn_model::problems::{Kind, Part, Problem, Scope, Subject};
 use cairn_model::proto::v1::{GetJobReply, GetRun, Head, Run};
 use cairn_model::time::ClusterTime;
 use cairn_state::calendar;
@@ -45,28 +45,28 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
     };
 
     for (count, run) in workflow::indexed(rows, Indexed::Stuck)? {
-        add(findings, Kind::RunsStuck, (count, &run), "is stuck", &run.trouble);
+        add(rows, findings, Kind::RunsStuck, (count, &run), "is stuck", &run.trouble)?;
     }
     for Backlog { first, count, .. } in hostless.values() {
         let cause = why_unassigned(first)? + &remedy_without_host(rows, first)?;
-        add(findings, Kind::RunsWithoutHost, (*count, first), "waits for a host", &cause);
+        add(rows, findings, Kind::RunsWithoutHost, (*count, first), "waits for a host", &cause)?;
     }
     for Backlog { first, count, age, .. } in waiting.values().filter(|it| it.age >= QUEUE_PATIENCE) {
         let cause = match first.invocation.as_ref().is_some_and(|it| it.is_deployed) {
             true => format!("deployment {} has as many calls under way as it gets at once", first.version),
             false => "its hosts are at their limits; add hosts, or raise max_steps".into(),
         };
-        add(findings, Kind::RunsWait, (*count, first), &format!("has waited for {} s", age.as_secs()), &cause);
+        add(rows, findings, Kind::RunsWait, (*count, first), &format!("has waited for {} s", age.as_secs()), &cause)?;
     }
     for (count, run) in workflow::indexed(rows, Indexed::Blocked)? {
-        add(findings, Kind::RunsBlocked, (count, &run), "is blocked", &run.blocked);
+        add(rows, findings, Kind::RunsBlocked, (count, &run), "is blocked", &run.blocked)?;
     }
     for (count, run) in workflow::indexed(rows, Indexed::Retrying)? {
-        add(findings, Kind::RunsRetrying, (count, &run), "keeps failing, and is retried", &run.trouble);
+        add(rows, findings, Kind::RunsRetrying, (count, &run), "keeps failing, and is retried", &run.trouble)?;
     }
     for (count, run) in workflow::indexed(rows, Indexed::FailedSince(since))? {
         let end = workflow::entry(rows, &run, run.entries.saturating_sub(1))?.unwrap_or_default();
-        add(findings, Kind::RunsFailed, (count, &run), "has failed in the last hour", &end.error);
+        add(rows, findings, Kind::RunsFailed, (count, &run), "has failed in the last hour", &end.error)?;
     }
     Ok(())
 }
@@ -98,10 +98,24 @@ fn remedy_without_host(rows: &View, Run { workflow, version, .. }: &Run) -> Resu
     ))
 }
 
-fn add(findings: &mut Findings, kind: Kind, (count, example): (u64, &Run), what: &str, cause: &str) {
+fn add(
+    rows: &View,
+    findings: &mut Findings,
+    kind: Kind,
+    (count, example): (u64, &Run),
+    what: &str,
+    cause: &str,
+) -> Result<(), Fault> {
     let (name, id) = (&example.workflow, &example.id);
     let cause = cairn_model::rules::task::cut(cause, cairn_model::limits::RUN_ERROR_BYTES_MAX);
     let others = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
     let problem = Problem::new(kind, Subject::Run, name, format!("Run {name}/{id}{others} {what}: {cause}"));
-    findings.problems.push(problem.within(Scope::Workflow(name.clone()), id));
+    let mut problem = problem.within(Scope::Workflow(name.clone()), id);
+    // A run that has ended does not wait for its deployment's job.
+    if kind != Kind::RunsFailed && workflow::object::is_deployed(example) {
+        let deployment = workflow::object::deployment(rows, example.version)?;
+        problem.needs.extend(deployment.filter(|it| !it.job.is_empty()).map(|it| Part::Job(it.job)));
+    }
+    findings.problems.push(problem);
+    Ok(())
 }

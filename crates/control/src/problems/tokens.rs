@@ -15,14 +15,14 @@ pub(super) fn examine(head: &Head, rows: &View, now: ClusterTime, findings: &mut
     for TokenRow { id, name, role, expires_ms, .. } in credential::expiring(rows, today, CERTIFICATE_WARNING)? {
         let hours = (expires_ms - today.0) / 3_600_000;
         let name = if name.is_empty() { name } else { format!(" ({name})") };
-        let text = format!(
-            "Token {id}{name} of the role {role} expires in {hours} hours. Give its users a new one (cairn token create --role \
-             {role}), and then: cairn token revoke {id}"
-        );
+        let cause = format!("Token {id}{name} of the role {role} expires in {hours} hours.");
+        let remedy =
+            format!("Give its users a new one (cairn token create --role {role}), and then: cairn token revoke {id}");
         // The team of the role's first namespace sees it. No grant has an empty name, so otherwise only root does.
         let grant = rows.auth().role(&role).and_then(|row| row.namespaces.first());
         let scope = Scope::Namespace(grant.map(|grant| grant.namespace.clone()).unwrap_or_default());
-        let problem = Problem::new(Kind::TokenExpires, Subject::Member, format!("token {id}"), text);
+        let problem =
+            Problem::new(Kind::TokenExpires, Subject::Member, format!("token {id}"), cause).with_remedy(remedy);
         findings.problems.push(problem.within(scope, ""));
     }
     Ok(())

@@ -362,6 +362,10 @@ pub(crate) fn put_order(it: &Source<'_, '_>) -> PutOrder {
     }
 }
 
+pub(crate) fn note_problems(it: &Source<'_, '_>) -> NoteProblems {
+    NoteProblems { begun: vec![Problem { id: name(it), ..default() }], ended: vec![name(it)] }
+}
+
 pub(crate) fn stop_job(it: &Source<'_, '_>) -> StopJob {
     StopJob { name: name(it), remove: it.one_in(2), suspend: it.one_in(4), deploy: it.text(&["", "", "", "1"]) }
 }

@@ -126,6 +126,7 @@ fn subject(kind: &Kind) -> Option<String> {
         | Kind::ChangeDeployment(_)
         | Kind::DecideCopy(_)
         | Kind::AllowPath(_)
+        | Kind::SetWebhook(_)
         | Kind::Repair(_) => String::new(),
         _ => return None,
     })

@@ -4,6 +4,7 @@ mod actors;
 mod backups;
 mod deploys;
 mod failover;
+mod problems;
 mod projects;
 mod routes;
 mod runs;
@@ -15,6 +16,7 @@ pub use self::actors::*;
 pub use self::backups::*;
 pub use self::deploys::*;
 pub use self::failover::*;
+pub use self::problems::*;
 pub use self::projects::*;
 pub use self::routes::*;
 pub use self::runs::*;
@@ -731,12 +733,6 @@ pub const LEADER_CHANGES_KEPT: usize = 50;
 pub const SPANS_WAITING_MAX: usize = 8_192;
 /// Bytes of its latest log lines that a node keeps for bug reports.
 pub const LOG_LINES_BYTES_KEPT: usize = 256 * 1024;
-/// Problems in one answer, and series of each kind in `cairn_problem`.
-#[doc(hidden)]
-pub const PROBLEMS_MAX: usize = 1_000;
-/// Length of a problem's text, in bytes.
-#[doc(hidden)]
-pub const PROBLEM_BYTES_MAX: usize = 1_000;
 /// Workers whose meters one call reads.
 #[doc(hidden)]
 pub const METERED_WORKERS_MAX: usize = 100;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Kind, Problem, RECOVERY, RUNBOOKS, Subject};
+use super::{Impact, Kind, Part, Problem, RECOVERY, RUNBOOKS, Subject};
 use crate::error_text::STATE_DAMAGED;
 use crate::ids::{ClusterId, NodeId};
 use crate::io::{ChannelError, Elapsed};
@@ -42,22 +42,24 @@ pub fn of_node(id: NodeId, warnings: &NodeWarnings) -> Vec<Problem> {
     let mut problems = Vec::new();
     if let Some(hours) = warnings.certificate_hours {
         let when = if hours < 0 { "has expired".into() } else { format!("expires in {hours} hours") };
-        let text = match &*warnings.expiring_certificate {
-            "" => format!(
-                "The certificate of member {id} {when}. Replace its files: the member reloads them. See \
-                 {RUNBOOKS}#renew-a-certificate"
+        let (cause, remedy) = match &*warnings.expiring_certificate {
+            "" => (
+                format!("The certificate of member {id} {when}."),
+                format!("Replace its files: the member reloads them. See {RUNBOOKS}#renew-a-certificate"),
             ),
-            other => format!("Member {id} relies on {other}, which {when}. See {RUNBOOKS}#replace-the-ca"),
+            other => {
+                (format!("Member {id} relies on {other}, which {when}."), format!("See {RUNBOOKS}#replace-the-ca"))
+            }
         };
-        problems.push(Problem::new(Kind::CertificateExpires, Subject::Member, id, text));
+        problems.push(Problem::new(Kind::CertificateExpires, Subject::Member, id, cause).with_remedy(remedy));
     }
     if !warnings.log_shipping_error.is_empty() {
-        let text = format!(
-            "The collector takes no output from member {id}: {}. Lines wait on its disk until their limits drop them. \
-             Check --otlp-logs and the collector.",
+        let cause = format!(
+            "The collector takes no output from member {id}: {}. Lines wait on its disk until their limits drop them.",
             warnings.log_shipping_error
         );
-        problems.push(Problem::new(Kind::LogsUnshipped, Subject::Worker, id, text));
+        let problem = Problem::new(Kind::LogsUnshipped, Subject::Worker, id, cause);
+        problems.push(problem.with_remedy("Check --otlp-logs and the collector."));
     }
     problems
 }
@@ -92,13 +94,15 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
             true => "An election takes a few seconds. If this lasts, check their logs, their disks and the network between them.".into(),
             false => format!(
                 "Ask the others too, because member {} may only be cut off from them. Start those that are down. If a \
-                 majority is lost for good, save what is left (cairn snapshot save --serializable), and restore it: \
+                 majority is lost for good, save what is left (cairn snapshot save --serializable --with-blobs last.backup), \
+                 and restore it: \
                  {RUNBOOKS}#lost-quorum",
                 status.id
             ),
         };
-        let text = format!("No leader: {needed} of {} voters are needed, and {up} answer. {advice}", voters.len());
-        problems.push(Problem::new(Kind::NoLeader, Subject::Member, "", text));
+        let cause = format!("No leader: {needed} of {} voters are needed, and {up} answer.", voters.len());
+        problems
+            .push(Problem::new(Kind::NoLeader, Subject::Member, "", cause).with_remedy(advice).breaking(Part::Quorum));
     }
     let joined = members.filter(|member| member.role() != MemberRole::Expected);
     for (member, why) in
@@ -106,40 +110,50 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
     {
         let (id, address) = (member.id, &member.address);
         if why.contains(STATE_DAMAGED) {
-            let text = format!(
-                "The state file of member {id} is damaged. The member serves nothing until the leader has sent it a new \
-                 state. If this lasts, read its log, and see {RECOVERY}#a-damaged-disk"
+            let cause = format!(
+                "The state file of member {id} is damaged. The member serves nothing until the leader has sent it a new state."
             );
-            problems.push(Problem::new(Kind::DiskDamaged, Subject::Member, id, text));
+            let remedy = format!("If this lasts, read its log, and see {RECOVERY}#a-damaged-disk");
+            problems.push(Problem::new(Kind::DiskDamaged, Subject::Member, id, cause).with_remedy(remedy));
             continue;
         }
         let (kind, subject, role) = match is_server(member) {
             true => (Kind::MemberUnreachable, Subject::Member, "server"),
             false => (Kind::WorkerOffline, Subject::Worker, "worker"),
         };
-        let text = format!(
-            "Member {id} does not answer at {address}: {why}. If it was stopped, start it. If it runs, check its \
-             --advertise, certificate and token. If it is gone, see {RUNBOOKS}#replace-a-{role}"
-        );
-        problems.push(Problem::new(kind, subject, id, text));
+        let cause = format!("Member {id} does not answer at {address}: {why}.");
+        let mut problem = Problem::new(kind, subject, id, cause);
+        // No member can be replaced without a leader.
+        if status.leader == 0 && is_server(member) {
+            problem =
+                problem.with_impact(Impact::Degraded, "Its vote is missing.").with_remedy(remedy_for_silence(why));
+        } else {
+            problem.set_remedy(&format!("{} If it is gone, see {RUNBOOKS}#replace-a-{role}", remedy_for_silence(why)));
+        }
+        problems.push(problem.breaking(Part::Node(id)).needing([Part::Quorum]));
     }
     let revoked = status.members.iter().filter(|row| row.is_revoked).filter_map(|row| row.member.as_ref());
     for id in revoked.filter(|member| member.role() == MemberRole::Worker).map(|member| member.id).take(SILENT_MAX) {
-        let text = format!(
-            "The credential of worker {id} is revoked, so it gets no tasks. Restart it with a new join token (cairn token \
-             create --worker), or remove it: cairn cluster remove {id}"
+        let cause = format!("The credential of worker {id} is revoked, so it gets no tasks.");
+        let remedy = format!(
+            "Restart it with a new join token (cairn token create --worker). If it has no volumes, you can also remove it: \
+             cairn cluster remove {id}"
         );
-        problems.push(Problem::new(Kind::WorkerOffline, Subject::Worker, id, text));
+        let problem = Problem::new(Kind::WorkerOffline, Subject::Worker, id, cause).with_remedy(remedy);
+        problems.push(problem.breaking(Part::Node(id)));
     }
     for (id, own) in answers.iter().filter_map(|(id, answer)| Some((id, answer.ok()?))) {
         if own.cluster_id != status.cluster_id {
-            let text = format!(
-                "The node at the address of member {id} belongs to another cluster, {}: it may have lost its data, and founded that with \
-                 --bootstrap, or as its only peer. Stop it, remove the member (cairn cluster remove {id}), run `cairn reset` on its data directory, and \
-                 start it with --join, or with all servers in --peers.",
+            let cause = format!(
+                "The node at the address of member {id} belongs to another cluster, {}: it may have lost its data, and \
+                 founded that with --bootstrap, or as its only peer.",
                 ClusterId(own.cluster_id).hex()
             );
-            problems.push(Problem::new(Kind::MemberUnreachable, Subject::Member, id, text));
+            let remedy = format!(
+                "Stop it, remove the member (cairn cluster remove {id}), run `cairn reset` on its data directory, and start \
+                 it with --join, or with all servers in --peers."
+            );
+            problems.push(Problem::new(Kind::MemberUnreachable, Subject::Member, id, cause).with_remedy(remedy));
         }
         if !is_from(*id, status, own) {
             continue;
@@ -175,8 +189,13 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
             } else {
                 ("it must not lead", shrink)
             };
-            let text = format!("Member {id} is short of space, with {} MiB free: {what}. {advice}.", free >> 20);
-            problems.push(Problem::new(Kind::DiskShort, Subject::Member, id, text));
+            let text = format!("Member {id} is short of space, with {} MiB free: {what}.", free >> 20);
+            let mut problem =
+                Problem::new(Kind::DiskShort, Subject::Member, id, text).with_remedy(format!("{advice}."));
+            if id.0 == status.leader {
+                problem = problem.with_impact(Impact::Outage, "Writes and new tasks are refused.");
+            }
+            problems.push(problem.breaking(Part::Disk(id.0)));
         }
         if let Some(backups) = own.backups.as_ref().filter(|it| it.is_stale) {
             let newest = match jiff::Timestamp::from_millisecond(backups.newest_ms.cast_signed()) {
@@ -217,21 +236,30 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
         lacking.filter(|user| servers.iter().all(|own| own.lacking_blobs.contains(user))).map(String::as_str).collect();
     if !lacking.is_empty() {
         let users = Vec::from_iter(lacking).join(", ");
-        let text = format!("No server has all files of {users}, so that may not start again. Run it from its file.");
-        problems.push(Problem::new(Kind::BlobMissing, Subject::Member, "", text));
+        let text = format!("No server has all files of {users}, so that may not start again.");
+        problems.push(Problem::new(Kind::BlobMissing, Subject::Member, "", text).with_remedy("Run it from its file."));
     }
     let waiting = waiting_executors(status, &servers).into_iter();
     problems.extend(waiting.map(|text| Problem::new(Kind::ExecutorWaits, Subject::Member, "", text)));
     if status.alarms_no_space > 0 {
-        let text = "The alarm NOSPACE is raised: keys have reached their quota, and puts are refused. Delete keys, compact, and then: cairn alarm \
-             disarm";
-        problems.push(Problem::new(Kind::Alarm, Subject::Member, "", text));
+        let cause = "The alarm NOSPACE is raised: keys have reached their quota, and puts are refused.";
+        let problem = Problem::new(Kind::Alarm, Subject::Member, "", cause);
+        problems.push(problem.with_remedy("Delete keys, compact, and then: cairn alarm disarm"));
     }
     if status.alarms_corrupt > 0 {
-        let text = "The alarm CORRUPT is raised: members differ in their keys. See: cairn alarm list";
-        problems.push(Problem::new(Kind::Alarm, Subject::Member, "", text));
+        let cause = "The alarm CORRUPT is raised: members differ in their keys.";
+        problems.push(Problem::new(Kind::Alarm, Subject::Member, "", cause).with_remedy("See: cairn alarm list"));
     }
     problems
+}
+
+/// A refused connection shows that the machine is up, and that no node listens there.
+fn remedy_for_silence(why: &str) -> &'static str {
+    if why.to_ascii_lowercase().contains("connection refused") {
+        "Its node does not run, so start it. If it has stopped by itself, its log says why, such as a full disk."
+    } else {
+        "If it was stopped, start it. If it runs, check its --advertise, certificate and token."
+    }
 }
 
 /// Warns of a member that lags or has a wrong clock, and of keys near their quota. `servers` are the members that have answered.
@@ -239,15 +267,17 @@ pub fn warnings(servers: &[&StatusReply]) -> Vec<Problem> {
     let Some(leader) = servers.iter().find(|own| own.id == own.leader) else { return Vec::new() };
     let mut problems = Vec::new();
     for StatusReply { id, applied_index, leader: known, .. } in servers {
-        let text = match leader.commit_index.saturating_sub(*applied_index) {
-            lag @ BEHIND_ENTRIES.. => format!("Member {id} is {lag} entries behind. Check its disk and network."),
+        let disk = "Check its disk and network.";
+        let (cause, remedy) = match leader.commit_index.saturating_sub(*applied_index) {
+            lag @ BEHIND_ENTRIES.. => (format!("Member {id} is {lag} entries behind."), disk),
             lag @ SUSPECT_BEHIND_ENTRIES.. if *known != 0 && leader.suspect_servers.contains(id) => {
-                format!("The log of member {id} has stalled, {lag} entries behind. Check its disk and network.")
+                (format!("The log of member {id} has stalled, {lag} entries behind."), disk)
             }
-            _ if *known == 0 => format!("Member {id} does not hear the leader. Check its network."),
+            _ if *known == 0 => (format!("Member {id} does not hear the leader."), "Check its network."),
             _ => continue,
         };
-        problems.push(Problem::new(Kind::MemberBehind, Subject::Member, id, text));
+        let problem = Problem::new(Kind::MemberBehind, Subject::Member, id, cause).with_remedy(remedy);
+        problems.push(problem.needing([Part::Disk(*id), Part::Node(*id), Part::Quorum]));
     }
     if u128::from(leader.calendar_ahead_ms) > CLOCK_SKEW_MAX.as_millis() {
         let text = format!(
@@ -265,9 +295,10 @@ pub fn warnings(servers: &[&StatusReply]) -> Vec<Problem> {
         problems.push(Problem::new(Kind::ClockSkew, Subject::Member, id, text));
     }
     if leader.keys_bytes > leader.keys_quota / 5 * 4 && leader.alarms_no_space == 0 {
-        let text = "Keys take more than 80% of their quota. Each write, an actor's save included, adds to their history. \
-                    Run `cairn kv compact REVISION`, and start all servers with --history, such as --history 1h.";
-        problems.push(Problem::new(Kind::QuotaNear, Subject::Member, "", text));
+        let cause =
+            "Keys take more than 80% of their quota. Each write, an actor's save included, adds to their history.";
+        let remedy = "Run `cairn kv compact REVISION`, and start all servers with --history, such as --history 1h.";
+        problems.push(Problem::new(Kind::QuotaNear, Subject::Member, "", cause).with_remedy(remedy));
     }
     problems
 }
@@ -281,9 +312,8 @@ pub fn explains_delay(problems: &[Problem], id: u64) -> bool {
 pub fn stale(reports: &[MemberReport], known: &[Problem]) -> Vec<Problem> {
     let stale = reports.iter().filter(|report| report.is_stale).flat_map(|report| &report.status);
     let problem = |StatusReply { id, .. }: &StatusReply| {
-        let text =
-            format!("Member {id} cannot confirm reads with the leader, so it serves no client. Check its network.");
-        Problem::new(Kind::MemberBehind, Subject::Member, id, text)
+        let text = format!("Member {id} cannot confirm reads with the leader, so it serves no client.");
+        Problem::new(Kind::MemberBehind, Subject::Member, id, text).with_remedy("Check its network.")
     };
     stale.filter(|own| !explains_delay(known, own.id)).map(problem).collect()
 }
@@ -291,10 +321,11 @@ pub fn stale(reports: &[MemberReport], known: &[Problem]) -> Vec<Problem> {
 /// Warns of a flood. Without a leader, commands wait for another reason.
 pub fn overload(reports: &[MemberReport]) -> Option<Problem> {
     let member = reports.iter().filter(|it| it.is_overloaded).flat_map(|it| &it.status).find(|it| it.leader != 0)?.id;
-    let text = format!(
-        "Writes queue at member {member}: they arrive faster than the cluster applies them. `cairn top` shows root the heaviest callers."
-    );
-    Some(Problem::new(Kind::Overloaded, Subject::Member, "", text))
+    let text = format!("Writes queue at member {member}: they arrive faster than the cluster applies them.");
+    Some(
+        Problem::new(Kind::Overloaded, Subject::Member, "", text)
+            .with_remedy("`cairn top` shows root the heaviest callers."),
+    )
 }
 
 /// Finds members whose digests differ at the same index. A caller who may not see digests gets 0.

@@ -1,8 +1,9 @@
 //! The kinds of problems, and the rules that need no state. `cairn-control` has the other rules.
 
+mod advice;
 pub mod members;
 
-use crate::limits::PROBLEM_BYTES_MAX;
+use crate::limits::{PROBLEM_BYTES_MAX, REMEDY_BYTES_MAX};
 use crate::proto::v1::exit::Reason;
 use crate::proto::v1::{self, Exit, NamespacePermission};
 use crate::rules::actor::NODES;
@@ -63,6 +64,7 @@ named! {
         CertificateExpires = "certificate_expires",
         TokenExpires = "token_expires",
         LogsUnshipped = "logs_unshipped",
+        WebhookFailing = "webhook_failing",
         BackupStale = "backup_stale",
         RestoreHeld = "restore_held",
         WorkerOffline = "worker_offline",
@@ -113,6 +115,31 @@ named! {
     }
 }
 
+named! {
+    /// What users lose by a problem, the worst first.
+    Impact {
+        Outage = "outage",
+        DataAtRisk = "data_at_risk",
+        WorkStalled = "work_stalled",
+        Degraded = "degraded",
+        WorkFailed = "work_failed",
+        NoneYet = "none_yet",
+    }
+}
+
+/// Something whose failure explains other problems. A part depends only on parts of the variants before its own.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Part {
+    /// A leader with a majority of the voters.
+    Quorum,
+    /// A server or a worker.
+    Node(u64),
+    /// The free space of a server.
+    Disk(u64),
+    /// A service.
+    Job(String),
+}
+
 /// The permission that shows a problem.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
@@ -154,15 +181,57 @@ pub struct Problem {
     /// The name or id of the affected object.
     pub name: String,
     instance: String,
-    /// A one-line description, which `new` cuts to `PROBLEM_BYTES_MAX` bytes.
+    /// The cause, followed by the remedy if the rule has given one.
     pub text: String,
+    /// What is wrong, and why.
+    pub cause: String,
+    /// What to do.
+    pub remedy: String,
+    /// What users lose.
+    pub impact: Impact,
+    effect: &'static str,
+    /// The part that has failed.
+    pub breaks: Option<Part>,
+    /// The parts whose failure would explain this problem, the closest first.
+    pub needs: Vec<Part>,
+    /// The id of the problem that explains it, or an empty text.
+    pub caused_by: String,
+    /// It is that of a node, or one has failed under it. Then no deploy is suspected.
+    pub is_of_node: bool,
+    /// Calendar time; 0 if it is not known.
+    pub since_ms: u64,
+    /// The deploy just before its start.
+    pub deploy: Option<v1::PrecedingDeploy>,
+}
+
+/// A text may quote a program, so it is cut, and loses its control characters.
+fn one_line(text: &str, bytes_max: usize) -> String {
+    task::cut(text, bytes_max).replace(char::is_control, " ")
 }
 
 impl Problem {
-    /// The text may quote a program, so it is cut, and loses its control characters.
-    pub fn new(kind: Kind, subject: Subject, name: impl ToString, text: impl AsRef<str>) -> Self {
-        let text = task::cut(text.as_ref(), PROBLEM_BYTES_MAX).replace(char::is_control, " ");
-        Self { kind, subject, scope: Scope::Cluster, name: name.to_string(), instance: String::new(), text }
+    /// A problem with the impact and the remedy that its kind usually has.
+    pub fn new(kind: Kind, subject: Subject, name: impl ToString, cause: impl AsRef<str>) -> Self {
+        let (name, cause) = (name.to_string(), one_line(cause.as_ref(), PROBLEM_BYTES_MAX));
+        let advice::Advice { impact, effect, remedy } = advice::of(kind);
+        Self {
+            kind,
+            subject,
+            scope: Scope::Cluster,
+            instance: String::new(),
+            text: cause.clone(),
+            cause,
+            remedy: one_line(&remedy.replace("NAME", &name), REMEDY_BYTES_MAX),
+            name,
+            impact,
+            effect,
+            breaks: None,
+            needs: Vec::new(),
+            caused_by: String::new(),
+            is_of_node: matches!(subject, Subject::Member | Subject::Worker),
+            since_ms: 0,
+            deploy: None,
+        }
     }
 
     /// Restricts the problem's visibility to a scope, and names the affected instance.
@@ -170,11 +239,96 @@ impl Problem {
         Self { scope, instance: instance.to_string(), ..self }
     }
 
+    /// Replaces the usual remedy.
+    pub fn with_remedy(mut self, remedy: impl AsRef<str>) -> Self {
+        self.set_remedy(remedy.as_ref());
+        self
+    }
+
+    /// Like [`Self::with_remedy`].
+    pub fn set_remedy(&mut self, remedy: &str) {
+        self.remedy = one_line(remedy, REMEDY_BYTES_MAX);
+        let stop = if self.cause.ends_with('.') { "" } else { "." };
+        self.text = one_line(&format!("{}{stop} {}", self.cause, self.remedy), PROBLEM_BYTES_MAX);
+    }
+
+    /// Replaces the usual impact. `effect` is a sentence.
+    pub fn with_impact(self, impact: Impact, effect: &'static str) -> Self {
+        Self { impact, effect, ..self }
+    }
+
+    /// Says that this is the failure of a part.
+    pub fn breaking(self, part: Part) -> Self {
+        Self { breaks: Some(part), ..self }
+    }
+
+    /// Says that the failure of one of these parts would explain this.
+    pub fn needing(mut self, parts: impl IntoIterator<Item = Part>) -> Self {
+        self.needs.extend(parts);
+        self
+    }
+
+    /// What stays the same while the problem lasts. Findings of one kind about one thing are one problem over time.
+    pub fn id(&self) -> String {
+        let place = match &self.scope {
+            Scope::ActorNode(node) if *node != self.name => format!("@{node}"),
+            Scope::Namespace(namespace) if self.name.is_empty() => namespace.clone(),
+            _ => String::new(),
+        };
+        format!("{}/{}/{}{place}", self.kind.name(), self.subject.name(), self.name)
+    }
+
     /// Converts the problem to its protobuf form, which omits the scope.
     pub fn message(&self) -> v1::Problem {
-        let Self { kind, subject, name, instance, text, .. } = self.clone();
-        let (is_critical, subject) = (kind.is_critical(), subject.name().into());
-        v1::Problem { kind: kind.name().into(), is_critical, subject, name, instance, text }
+        let Self { kind, subject, name, instance, text, cause, remedy, impact, effect, .. } = self.clone();
+        v1::Problem {
+            kind: kind.name().into(),
+            is_critical: kind.is_critical(),
+            subject: subject.name().into(),
+            name,
+            instance,
+            text,
+            id: self.id(),
+            since_ms: self.since_ms,
+            impact: impact.name().into(),
+            effect: effect.into(),
+            cause,
+            remedy,
+            caused_by: self.caused_by.clone(),
+            deploy: self.deploy.clone(),
+        }
+    }
+}
+
+/// A calendar time for a text that is read in any time zone.
+pub fn utc_text(millis: u64) -> String {
+    let time = jiff::Timestamp::from_millisecond(millis.cast_signed()).unwrap_or_default();
+    time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
+}
+
+/// A span of time in its largest unit, such as `3 min`.
+pub fn span_text(millis: u64) -> String {
+    match millis / 1_000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// Says which deploy has preceded a problem, if one has.
+pub fn deploy_text(problem: &v1::Problem) -> Option<String> {
+    let v1::PrecedingDeploy { job, version, at_ms } = problem.deploy.as_ref()?;
+    let span = span_text(problem.since_ms.saturating_sub(*at_ms));
+    Some(format!("It began {span} after the deploy of version {version} of {job}."))
+}
+
+/// A problem's impact in words.
+pub fn impact_text(problem: &v1::Problem) -> String {
+    match &*problem.impact {
+        "" | "none_yet" if problem.is_critical => "critical".into(),
+        "" | "none_yet" => "warning".into(),
+        impact => impact.replace('_', " "),
     }
 }
 

@@ -74,6 +74,8 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         | command::Kind::ScheduleMaintenance(_)
         | command::Kind::ReportTrial(_)
         | command::Kind::PutOrder(_)
+        | command::Kind::NoteProblems(_)
+        | command::Kind::NoteDelivery(_)
         | command::Kind::ChangeInstances(_)
         | command::Kind::ExpireTuples(_)
         | command::Kind::NoteLeader(_)
@@ -116,6 +118,7 @@ pub fn check_kind(kind: &command::Kind) -> Result<(), Reject> {
         command::Kind::ChangeDeploy(request) => super::deploy::check_change(request),
         command::Kind::AllowPath(request) => super::host_path::check_allow(request),
         command::Kind::ChangeRoutes(change) => super::route::check_change(change),
+        command::Kind::SetWebhook(set) => super::webhook::check(set),
         command::Kind::RunBackup(request) => super::backup::check_request(request, super::format::NEWEST),
         command::Kind::ReportBackup(report) => super::repository::check_report(report),
         command::Kind::MaintainRepository(request) => super::repository::check_request(request),

@@ -135,6 +135,8 @@ pub const RUN_QUEUES: u32 = 10;
 pub const DORMANT_DEPLOYMENTS: u32 = 10;
 /// The first format in which workers keep room for the proxy, namespaces have shares of the routes, and routes can have raw paths.
 pub const SHARED_PROXY: u32 = 10;
+/// The first format that stores the starts and ends of problems, and a webhook.
+pub const PROBLEMS: u32 = 10;
 /// All formats that this version supports.
 pub const ALL: RangeInclusive<u32> = FIRST..=NEWEST;
 

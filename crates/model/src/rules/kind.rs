@@ -213,6 +213,9 @@ use self::Visibility::Visible;
         Kind::ReportBackup(_)    => row(Member,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  10),
         Kind::MaintainRepository(_) => row(User,                                   Growth::Tasks, Applied, Single,  SHORT,           Visible, 10),
         Kind::ScheduleMaintenance(_) => row(Leader,                                Growth::None,  Applied, Single,  SHORT,           Hidden,  10),
+        Kind::NoteProblems(_)    => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  10),
+        Kind::NoteDelivery(_)    => row(Leader,                                    Growth::None,  Applied, Single,  SHORT,           Hidden,  10),
+        Kind::SetWebhook(_)      => row(Root,                                      Growth::None,  Applied, Single,  SHORT,           Visible, 10),
         Kind::Batch(batch) => {
             let all = || batch.commands.iter().filter_map(|command| command.kind.as_ref()).map(traits);
             let growth = all().map(|one| one.growth).max().unwrap_or(Growth::None);

@@ -36,5 +36,6 @@ pub mod template;
 pub mod tuple;
 pub mod vm;
 pub mod volume;
+pub mod webhook;
 pub mod worker;
 pub mod workflow;

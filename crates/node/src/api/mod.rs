@@ -54,10 +54,10 @@ mod output;
 mod peer;
 mod probe;
 mod reach;
-mod rest;
+pub(crate) mod rest;
 mod revocation;
 mod store;
-mod survey;
+pub(crate) mod survey;
 mod tuples;
 mod volumes;
 mod worker_only;
@@ -139,17 +139,17 @@ pub struct Program {
 /// Builds all services of a member. Watches read up to `events_max` changes per batch.
 pub fn routes(node: &Arc<Server>, health: &Health, events_max: usize) -> Routes {
     let joined = JoinReply { cluster_id: node.identity.cluster.0, ..JoinReply::default() };
-    routes_of(handler(node, health, events_max, Program::default(), FoundingService::new(joined, Vec::new())))
+    routes_of(handler(node, health, events_max, Program::default(), FoundingService::new(joined, Vec::new())).0)
 }
 
-/// Like `routes`, but returns a handler.
+/// Like `routes`, but returns a handler, and the source of its lists of problems.
 pub(crate) fn handler(
     node: &Arc<Server>,
     health: &Health,
     events_max: usize,
     program: Program,
     founding: FoundingService,
-) -> Handler {
+) -> (Handler, Arc<survey::Surveyor>) {
     let peer =
         PeerServer::new(peer::PeerService(node.clone(), Repeats::new())).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let actors = actors::ActorsService::new(node.clone());
@@ -210,13 +210,14 @@ pub(crate) fn handler(
     let web =
         handler_of(gateway::routes(node, &services).merge(dashboard::routes(program.pages)).merge(services).into());
     let server = node.clone();
-    Arc::new(move |request| {
+    let handler: Handler = Arc::new(move |request| {
         if request.uri().path() == "/cairn.v1.Peer/Raft" {
             return calls(peer::note_arrivals(&server, request));
         }
         let is_web = [AS_JSON, AS_JSON_OLDER, DASHBOARD].iter().any(|start| request.uri().path().starts_with(start));
         if is_web || is_browser_at_root(&request) { web(request) } else { calls(request) }
-    })
+    });
+    (handler, surveyor)
 }
 
 /// Builds all services of a worker-only node.

@@ -1,25 +1,29 @@
 //! Gathers the list of [problems](cairn_control::problems): asks the other members and the actor nodes, and reads the state.
 //!
-//! A survey runs only on demand, one at a time, and with root's permissions. Its callers share it, and each gets the
-//! part that it may view. It needs no quorum.
+//! Surveys run one at a time, and with root's permissions. Their callers share them, and each gets the part that it may
+//! view. They need no quorum.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cairn_control::problems::history::Sightings;
 use cairn_control::problems::{Findings, applications};
 use cairn_model::ids::NodeId;
 use cairn_model::io::{TaskHandle, as_member};
 use cairn_model::limits::PROBLEMS_MAX;
 use cairn_model::problems::members::{explained, is_from};
-use cairn_model::problems::{Kind, Problem, Subject, members};
+use cairn_model::problems::{Kind, Part, Problem, Scope, Subject, members};
 use cairn_model::proto::v1::cluster_client::ClusterClient;
 use cairn_model::proto::v1::operator_client::OperatorClient;
 use cairn_model::proto::v1::{Member, MemberReport, OverviewReply, ReportRequest, StatusRequest, Tally};
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::member::is_server;
+use cairn_model::rules::namespace;
 use cairn_model::time::Monotonic;
 use cairn_server::freshness::Freshness;
 use cairn_server::{Caller, Server, internal};
+use cairn_state::calendar;
 use futures_util::future::{join_all, join3};
 use tokio::sync::watch;
 use tonic::{Code, Status};
@@ -38,29 +42,40 @@ const TROUBLES_MAX: usize = 20;
 
 type Outcome = Result<Arc<Survey>, Status>;
 
-pub(super) struct Surveyor {
+pub(crate) struct Surveyor {
     server: Arc<Server>,
     actors: ActorsService,
     /// The last survey that has ended, with its start.
     latest: watch::Sender<Option<(Monotonic, Outcome)>>,
+    sightings: Arc<Mutex<Sightings>>,
     /// The last one that was started.
     started: Mutex<Option<(Monotonic, TaskHandle)>>,
 }
 
-pub(super) struct Survey {
+pub(crate) struct Survey {
     /// This member's report comes first.
     reports: Vec<MemberReport>,
-    pub(super) findings: Findings,
+    pub(crate) findings: Findings,
+    /// A quorum has confirmed that this member's state was current.
+    pub(crate) is_confirmed: bool,
+    /// How long it has read the state.
+    pub(crate) scanned: Duration,
     shared_until: Monotonic,
 }
 
 impl Surveyor {
     pub(super) fn new(server: Arc<Server>, actors: ActorsService) -> Arc<Self> {
-        Arc::new(Self { server, actors, latest: watch::Sender::new(None), started: Mutex::default() })
+        Arc::new(Self {
+            server,
+            actors,
+            latest: watch::Sender::new(None),
+            sightings: Arc::default(),
+            started: Mutex::default(),
+        })
     }
 
     /// A survey that has started after this call. With a quorum, it reflects all acknowledged commands.
-    pub(super) async fn fresh(&self) -> Outcome {
+    pub(crate) async fn fresh(&self) -> Outcome {
         let asked = self.server.io.clock.now();
         let mut latest = self.latest.subscribe();
         loop {
@@ -97,8 +112,9 @@ impl Surveyor {
         if started.as_ref().map(|(began, _)| *began) == ended {
             let began = self.server.io.clock.now();
             let (server, actors, latest) = (self.server.clone(), self.actors.clone(), self.latest.clone());
+            let sightings = self.sightings.clone();
             let task = async move {
-                let outcome = survey(&server, &actors).await.map(Arc::new);
+                let outcome = survey(&server, &actors, sightings).await.map(Arc::new);
                 latest.send_replace(Some((began, outcome)));
             };
             *started = Some((began, self.server.io.spawn.spawn("survey", Box::pin(task))));
@@ -124,10 +140,20 @@ impl Survey {
             }
         };
         let of_nodes = visible.iter().filter(|problem| matches!(problem.subject, Subject::Member | Subject::Worker));
+        let ids = BTreeSet::from_iter(visible.iter().map(|problem| problem.id()));
+        let message = |problem: &&Problem| {
+            let mut message = problem.message();
+            // Its cause may be in a namespace that the caller may not view.
+            if !ids.contains(&message.caused_by) {
+                message.caused_by.clear();
+            }
+            message.deploy.take_if(|deploy| !Scope::Namespace(namespace::of(&deploy.job).into()).is_visible(rights));
+            message
+        };
         OverviewReply {
             reports,
             troubles: of_nodes.take(TROUBLES_MAX).map(|problem| problem.text.clone()).collect(),
-            problems: visible.iter().take(PROBLEMS_MAX).map(|problem| problem.message()).collect(),
+            problems: visible.iter().take(PROBLEMS_MAX).map(message).collect(),
             tallies: Subject::ALL.iter().map(tally).collect(),
             viewer: None,
             callers: Vec::new(),
@@ -135,24 +161,36 @@ impl Survey {
     }
 }
 
-async fn survey(server: &Arc<Server>, actors: &ActorsService) -> Result<Survey, Status> {
+async fn survey(
+    server: &Arc<Server>,
+    actors: &ActorsService,
+    sightings: Arc<Mutex<Sightings>>,
+) -> Result<Survey, Status> {
     let clock = &server.io.clock;
     let confirmation = server.read_barrier(clock.now() + PATIENCE);
     let (confirmed, members, nodes) = join3(confirmation, ask_members(server), actors.all_reports()).await;
-    let (reports, problems) = members?;
-    let (began, now, reader) = (clock.now(), server.raft.cluster_time(), server.reader.clone());
-    let scan = move |_| reader.view().and_then(|(head, rows)| Findings::of_state(&head, &rows, now));
-    let mut findings = server.readers.run(scan).await?.map_err(internal)?;
-    let shared_until = clock.now() + SHARED_MIN.max(clock.now().since(began) * 10);
-    let id = server.identity.id;
-    if confirmed.is_err() && !members::explains_delay(&problems, id.0) {
-        let text = format!("No quorum has confirmed within a second that member {id} is up to date.");
-        findings.problems.push(Problem::new(Kind::MemberBehind, Subject::Member, id, text));
+    let ((reports, mut problems), nodes) = (members?, nodes?);
+    let (id, is_confirmed) = (server.identity.id, confirmed.is_ok());
+    if !is_confirmed && !members::explains_delay(&problems, id.0) {
+        let cause = format!("No quorum has confirmed within a second that member {id} is up to date.");
+        problems.push(Problem::new(Kind::MemberBehind, Subject::Member, id, cause).needing([Part::Quorum]));
     }
-    findings.problems.extend(problems);
-    nodes?.iter().for_each(|node| applications::examine(node, &mut findings));
-    findings.sort();
-    Ok(Survey { reports, findings, shared_until })
+    let (began, now, wall) = (clock.now(), server.raft.cluster_time(), clock.wall());
+    let reader = server.reader.clone();
+    let scan = move |_| {
+        let (head, rows) = reader.view()?;
+        let mut findings = Findings::of_state(&head, &rows, now)?;
+        findings.add_members(&rows, problems)?;
+        nodes.iter().for_each(|node| applications::examine(node, &mut findings));
+        findings.rank();
+        // The calendar stands still without a leader.
+        let today = if is_confirmed { calendar::at(&head, now).unwrap_or(wall) } else { wall };
+        let mut sightings = sightings.lock().expect("no code panics while it holds the sightings");
+        sightings.date(&head, &rows, today, &mut findings.problems).map(|()| findings)
+    };
+    let findings = server.readers.run(scan).await?.map_err(internal)?;
+    let scanned = clock.now().since(began);
+    Ok(Survey { reports, findings, is_confirmed, scanned, shared_until: clock.now() + SHARED_MIN.max(scanned * 10) })
 }
 
 async fn ask_members(server: &Arc<Server>) -> Result<(Vec<MemberReport>, Vec<Problem>), Status> {

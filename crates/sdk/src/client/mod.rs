@@ -35,6 +35,7 @@ mod volumes;
 #[doc(hidden)]
 pub mod wasm;
 mod watch;
+mod webhook;
 mod workflows;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -156,6 +156,8 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
             Some(v1::change_routes::Change::Retry(host)) => entry("route retry", host, ""),
             None => return Ok(None),
         },
+        Kind::SetWebhook(it) if it.url.is_empty() => entry("webhook remove", "", ""),
+        Kind::SetWebhook(it) => entry("webhook set", cairn_model::rules::webhook::origin(&it.url), ""),
         Kind::DeclareDead(it) => entry("worker declare-dead", it.worker.to_string(), ""),
         Kind::Repair(it) => entry("cluster repair", &it.delete, if it.delete.is_empty() { "" } else { "delete" }),
         Kind::RunBackup(it) => match it.verb() {
@@ -179,6 +181,8 @@ fn describe(rows: &impl Read, kind: &Kind, reply: &reply::Kind) -> Result<Option
         | Kind::ChangeRestore(_)
         | Kind::ReportReturn(_)
         | Kind::PutOrder(_)
+        | Kind::NoteProblems(_)
+        | Kind::NoteDelivery(_)
         | Kind::ReportTrial(_)
         | Kind::ChangeDeploy(_)
         | Kind::SetSuspicions(_) => {

@@ -27,6 +27,7 @@ pub(crate) mod member;
 pub(crate) mod namespace;
 pub(crate) mod network;
 pub(crate) mod newer_fields;
+pub(crate) mod problem;
 pub(crate) mod project;
 mod publish;
 pub(crate) mod receipt;

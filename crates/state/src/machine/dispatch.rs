@@ -15,8 +15,8 @@ use crate::apply::session::{self, Begin};
 use crate::apply::workflow::{self, object};
 use crate::apply::{
     self, Apply, access, actor, alarm, assign, audit, auth, calendar, damage, deploy, disconnect, event, executor,
-    host_path, job, kv, lease, network, newer_fields, project, receipt, repair, restore, route, secret, service,
-    suspicion, task, tuple, upgrade, volume, worker,
+    host_path, job, kv, lease, network, newer_fields, problem, project, receipt, repair, restore, route, secret,
+    service, suspicion, task, tuple, upgrade, volume, worker,
 };
 use crate::command::{is_put_off, refusal, shorten_refusal};
 use crate::rows::credential;
@@ -239,6 +239,9 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
         command::Kind::AllowPath(it) => answer(host_path::allow(apply, it)?, reply::Kind::AllowPath),
         command::Kind::ChangeRoutes(it) => answer(route::change(apply, user, it)?, reply::Kind::ChangeRoutes),
         command::Kind::PutOrder(it) => answer(route::put_order(apply, it)?, reply::Kind::PutOrder),
+        command::Kind::NoteProblems(it) => Ok(reply::Kind::ProblemLog(problem::note(apply, it)?)),
+        command::Kind::NoteDelivery(it) => Ok(reply::Kind::ProblemLog(problem::note_delivery(apply, it)?)),
+        command::Kind::SetWebhook(it) => Ok(reply::Kind::ProblemLog(problem::set_webhook(apply, it)?)),
         command::Kind::RunBackup(it) => answer(volume::backups::run(apply, it)?, reply::Kind::RunBackup),
         command::Kind::ScheduleBackup(it) => Ok(reply::Kind::RunBackup(volume::backups::schedule(apply, it)?)),
         command::Kind::ReportBackup(it) => answer(volume::backups::report(apply, it)?, reply::Kind::ReportBackup),

@@ -25,7 +25,7 @@ pub(crate) fn numbers_of_job<V: Codec>(
 /// # Errors
 /// The database failed.
 pub fn list(rows: &impl Read, asked: &v1::ListEvents) -> Result<v1::ListEventsReply, Fault> {
-    if asked.worker > 0 || asked.before > 0 || !asked.kind.is_empty() {
+    if asked.worker > 0 || asked.before > 0 || !asked.kind.is_empty() || asked.since_ms > 0 || asked.until_ms > 0 {
         return list_in(rows, asked, &|_| true);
     }
     let mut events = Vec::new();
@@ -67,7 +67,8 @@ pub fn list_in(
         let is = |asked: &str, found: &str| asked.is_empty() || asked == found;
         let passes =
             is(&asked.job, &event.job) && is(&asked.kind, &event.kind) && [0, event.worker].contains(&asked.worker);
-        if passes && is_visible(&event) {
+        let is_in_time = event.at_ms >= asked.since_ms && (asked.until_ms == 0 || event.at_ms < asked.until_ms);
+        if passes && is_in_time && is_visible(&event) {
             events.push_back(event);
             events.drain(..events.len().saturating_sub(limit));
         }

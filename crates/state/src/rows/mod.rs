@@ -20,6 +20,7 @@ pub mod lease;
 pub mod member;
 pub mod namespace;
 pub mod network;
+pub mod problem;
 pub mod publish;
 pub mod restore;
 pub mod room;

@@ -105,6 +105,7 @@ pub fn decodes(table: Table, key: &[u8], value: &[u8]) -> bool {
         Table::Receipts => any_of!(RECEIPTS, RECEIPT_AGES),
         Table::AuditIndexes => any_of!(AUDIT_COUNTS, AUDIT_OF_CALLERS),
         Table::Projects => any_of!(PROJECTS),
+        Table::Problems => any_of!(OPEN_PROBLEMS, PROBLEM_CHANGES, PROBLEM_LOG),
         Table::Routes => {
             any_of!(ROUTE_CLAIMS, FORMER_CLAIMS, PORT_CLAIMS, DOMAIN_GRANTS, ACME_ACCOUNT, CERTIFICATE_ORDERS)
         }

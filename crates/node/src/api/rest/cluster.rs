@@ -259,26 +259,62 @@ pub(super) struct Problems {
 }
 
 #[derive(JsonSchema, Serialize)]
-pub(super) struct Problem {
+pub(crate) struct Problem {
+    /// It stays the same while the problem lasts.
+    id: String,
     kind: String,
     critical: bool,
     /// member, worker, job, vm, task, run or application.
     subject: String,
     name: String,
-    /// The cause, and what to do.
+    /// The cause, and often what to do.
     text: String,
+    /// When it was first seen. A cluster that is not fully upgraded to 0.6 does not know.
+    since_ms: Option<u64>,
+    /// outage, data_at_risk, work_stalled, degraded, work_failed or none_yet: the worst of it and of those that it causes.
+    impact: String,
+    /// What users lose by it, as a sentence.
+    effect: String,
+    cause: String,
+    remedy: String,
+    /// The id of the problem that explains it.
+    caused_by: Option<String>,
+    /// The deploy just before its start.
+    deploy: Option<PrecedingDeploy>,
+}
+
+#[derive(JsonSchema, Serialize)]
+struct PrecedingDeploy {
+    job: String,
+    version: u64,
+    at_ms: u64,
+}
+
+impl From<v1::Problem> for Problem {
+    fn from(it: v1::Problem) -> Self {
+        let deploy = |v1::PrecedingDeploy { job, version, at_ms }| PrecedingDeploy { job, version, at_ms };
+        Self {
+            id: it.id,
+            kind: it.kind,
+            critical: it.is_critical,
+            subject: it.subject,
+            name: it.name,
+            // A recorded problem has no text.
+            text: if it.text.is_empty() { it.cause.clone() } else { it.text },
+            since_ms: if_set(it.since_ms),
+            impact: it.impact,
+            effect: it.effect,
+            cause: it.cause,
+            remedy: it.remedy,
+            caused_by: if_set(it.caused_by),
+            deploy: it.deploy.map(deploy),
+        }
+    }
 }
 
 pub(super) async fn problems(request: Request, _: Empty) -> Outcome<Problems> {
     let survey = request.surveyor.recent().await?;
     let auth = request.call.server.reader.auth();
     let rights = request.call.caller.rights(&auth).map_err(|reject| Status::unauthenticated(reject.to_string()))?;
-    let problem = |v1::Problem { kind, is_critical, subject, name, text, .. }| Problem {
-        kind,
-        critical: is_critical,
-        subject,
-        name,
-        text,
-    };
-    Ok(Problems { problems: survey.seen_with(rights).problems.into_iter().map(problem).collect() })
+    Ok(Problems { problems: survey.seen_with(rights).problems.into_iter().map(Problem::from).collect() })
 }

@@ -22,6 +22,7 @@ use axum::Router;
 use cairn_model::proto::v1::control_job::Verb;
 use cairn_server::Server;
 
+pub(crate) use self::cluster::Problem as ProblemView;
 use self::route::{Route, Takes};
 use super::survey::Surveyor;
 

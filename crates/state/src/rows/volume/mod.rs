@@ -70,6 +70,11 @@ pub(crate) fn is_stranded(rows: &impl Read, volume: &Volume) -> Result<bool, Fau
     Ok((volume.home > 0 || volume.is_made) && !member::is_live(rows, NodeId(volume.home))?)
 }
 
+/// Whether the home of a task's volume has left the cluster.
+pub fn has_lost_home(rows: &impl Read, task: &Task) -> Result<bool, Fault> {
+    of_task(rows, task)?.map_or(Ok(false), |volume| is_stranded(rows, &volume))
+}
+
 /// Gives a pending task the present state of its volume, by which it is placed.
 pub fn attach(rows: &impl Read, task: &mut Task) -> Result<(), Fault> {
     borrow::attach(rows, task)?;
