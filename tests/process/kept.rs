@@ -61,7 +61,7 @@ fn a_stopped_worker_is_not_shown_as_drained() {
     until("it runs", || status(&server, "kept")["phase"] == "running");
     worker.signal("-TERM");
     assert!(worker.child.wait().unwrap().success());
-    assert!(workers("table").contains(" stopping"), "{}", workers("table"));
+    assert!(workers("table").contains(" stopped"), "{}", workers("table"));
     assert!(workers("json").contains("draining"));
     assert!(task(&server, &["submit", "--name", "waits", "--", "true"]).status.success());
     let why = text(&task(&server, &["why", "waits"]).stdout);

@@ -212,9 +212,11 @@ fn table_row(listed @ (worker, _): &Listed) -> Vec<String> {
     row
 }
 
-/// The status in a table. A worker also drains by itself while its node shuts down, or has stopped with `--keep-tasks`.
+/// The status in a table. A worker also drains by itself while its node shuts down. With `--keep-tasks` it then takes
+/// a longer lease, and stops.
 pub(super) fn shown_status(worker: &Worker) -> &'static str {
     match worker.status() {
+        WorkerStatus::Draining if worker.lease_ms > 0 => "stopped",
         WorkerStatus::Draining if !worker.drain_wanted => "stopping",
         status => status_name(status),
     }
