@@ -6,7 +6,7 @@ use cairn_model::proto::v1::{Event, ListEvents};
 use clap::Args;
 use serde::Serialize;
 
-use crate::units::{time_text, whole};
+use crate::units::{past_time, time_text, whole};
 use crate::{Connection, Failure, Output, output};
 
 /// Interval between polls for new events.
@@ -21,6 +21,12 @@ pub struct EventsCommand {
     /// Number of recent events to show
     #[arg(long, default_value_t = 20, value_parser = whole::<u32>("number of events", 1..=100))]
     limit: u32,
+    /// Only events from this time on: 2h for two hours ago, a local date and time, or RFC 3339
+    #[arg(long, value_name = "TIME", value_parser = past_time)]
+    since: Option<u64>,
+    /// Only events up to this time
+    #[arg(long, value_name = "TIME", value_parser = past_time, conflicts_with = "follow")]
+    until: Option<u64>,
     /// Keep printing new events
     #[arg(short, long)]
     follow: bool,
@@ -32,9 +38,21 @@ impl EventsCommand {
         let job = self.job.clone().unwrap_or_default();
         let mut after = 0;
         let mut limit = self.limit;
+        // Both times are the last millisecond of their second.
+        let since_ms = self.since.map_or(0, |since| since - 999);
+        let until_ms = self.until.map_or(0, |until| until + 1);
+        if (1..=since_ms).contains(&until_ms) {
+            let [since, until] = [since_ms, until_ms - 1].map(time_text);
+            return Err(Failure::usage(format!("--since is {since}, which is later than --until, {until}")));
+        }
+        if since_ms + until_ms > 0 {
+            client.check_format(cairn_model::rules::format::PROBLEMS).await?;
+        }
         loop {
-            let events =
-                client.list_events(ListEvents { after, job: job.clone(), limit, ..ListEvents::default() }).await?;
+            // A follower's later polls have a position, and must get the oldest events after it.
+            let since_ms = if after == 0 { since_ms } else { 0 };
+            let asked = ListEvents { after, job: job.clone(), limit, since_ms, until_ms, ..ListEvents::default() };
+            let events = client.list_events(asked).await?;
             after = events.last().map_or(after, |event| event.number);
             let is_first = std::mem::take(&mut limit) > 0;
             print_events(connection.output, &events, is_first && !self.follow);
