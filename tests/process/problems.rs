@@ -133,3 +133,61 @@ fn a_run_that_neither_fails_nor_ends_is_listed() {
     root.does("job stop hangs");
     assert_eq!(listed(&root).0, ["job_stalled retries"]);
 }
+
+/// Starts a receiver that refuses its first call. Returns its URL, and the messages that it has taken.
+fn receiver() -> (String, std::sync::Arc<std::sync::Mutex<Vec<serde_json::Value>>>) {
+    use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/hooks/sesame", listener.local_addr().unwrap());
+    let messages = std::sync::Arc::<std::sync::Mutex<Vec<_>>>::default();
+    let taken = messages.clone();
+    std::thread::spawn(move || {
+        for (call, stream) in listener.incoming().enumerate() {
+            let mut stream = BufReader::new(stream.unwrap());
+            let head = Vec::from_iter(stream.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()));
+            assert_eq!(head[0], "POST /hooks/sesame HTTP/1.1");
+            let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")).unwrap();
+            let mut body = vec![0; length.parse().unwrap()];
+            stream.read_exact(&mut body).unwrap();
+            if call > 0 {
+                taken.lock().unwrap().push(serde_json::from_slice(&body).unwrap());
+            }
+            let status = if call > 0 { "204 No Content" } else { "503 Busy" };
+            write!(stream.get_mut(), "HTTP/1.1 {status}\r\nconnection: close\r\n\r\n").unwrap();
+        }
+    });
+    (url, messages)
+}
+
+#[test]
+fn a_webhook_gets_the_start_and_the_end_of_a_problem() {
+    let cluster = Secured::start(&[]);
+    let root = cluster.root();
+    let (url, messages) = receiver();
+    let first = root.runs(&format!("webhook set {url}"));
+    assert!(first.status.code() == Some(1) && text(&first.stdout).contains("503"), "{first:?}");
+    fs::write(cluster.path("job"), "name = 'report'\ncommand = ['sh', '-c', 'echo \"<!channel>\" >&2; exit 1']")
+        .unwrap();
+    root.runs(&format!("job run {}", cluster.path("job")));
+    let message = |number: usize| {
+        until("the message has come", || messages.lock().unwrap().len() > number);
+        messages.lock().unwrap()[number].clone()
+    };
+    assert_eq!(message(0)["event"], "test");
+    let start = message(1);
+    let listed: serde_json::Value =
+        serde_json::from_slice(&root.runs("cluster status --check -o json").stdout).unwrap();
+    for field in ["id", "since_ms", "impact", "cause", "remedy", "deploy"] {
+        assert!(
+            start["problem"][field] == listed["problems"][0][field] && !start["problem"][field].is_null(),
+            "{field}"
+        );
+    }
+    assert!(start["text"].as_str().unwrap().contains("status 1: ‹!channel›"), "{start}");
+    root.does("job stop report");
+    assert_eq!((&message(2)["event"], &message(2)["problem"]["id"]), (&"end".into(), &start["problem"]["id"]));
+    for line in ["webhook status", "webhook status -o json", "audit"] {
+        let shown = root.does(line);
+        assert!(shown.contains("http://127.0.0.1") && !shown.contains("sesame"), "{shown}");
+    }
+}

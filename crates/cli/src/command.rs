@@ -403,6 +403,14 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: crate::admin::restore::RestoreCommand,
     },
+    /// Have the cluster post its problems to a chat service or a pager
+    #[command(after_help = "Examples:\n  cairn webhook set https://chat.example.com/hooks/abc\n  cairn webhook status")]
+    Webhook {
+        #[command(flatten)]
+        connection: Connection,
+        #[command(subcommand)]
+        command: crate::admin::webhook::WebhookCommand,
+    },
     /// Create and revoke tokens for workers and programs
     #[command(after_help = "Examples:\n  cairn token create --worker --ttl 1h > join-token\n  \
         cairn token create --role cairn:metrics --name prometheus\n  cairn token list\n  cairn token revoke --worker 4")]
@@ -542,6 +550,7 @@ impl Command {
                 Self::Proxy { connection, command } => command.run(&connection).await,
                 Self::Secret { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Restore { connection, command } => command.run(&connection).await.map(|()| 0),
+                Self::Webhook { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Token { connection, command } => command.run(&connection).await.map(|()| 0),
                 Self::Audit { connection, audit } => audit.run(&connection).await.map(|()| 0),
                 Self::Bench { connection, load } => load.run(&connection).await.map(|()| 0),

@@ -16,7 +16,10 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Workflows and actors", &["workflow", "object", "deployment", "actor", "app", "tuple"]),
     ("Keys and locks", &["kv", "lease", "lock", "elect"]),
     ("Run a node", &["dev", "setup", "init", "start", "stop-tasks", "local-tasks", "reset"]),
-    ("Operate a cluster", &["cluster", "worker", "top", "events", "snapshot", "restore", "alarm", "debug", "bench"]),
+    (
+        "Operate a cluster",
+        &["cluster", "worker", "top", "events", "webhook", "snapshot", "restore", "alarm", "debug", "bench"],
+    ),
     ("Access", &["namespace", "auth", "token", "credentials", "audit"]),
     ("This command line", &["context", "generate"]),
 ];

@@ -153,6 +153,8 @@ pub(super) async fn remove(client: &Client, id: NodeId, output: Output) -> Resul
     stranded.extend(super::volume::of_services_on(client, id).await.unwrap_or_default());
     let held = held_tasks(client, id).await.unwrap_or_default();
     let worker = if stranded.is_empty() { String::new() } else { crate::worker_names::title(client, id.0).await };
+    let members = client.status().await.unwrap_or_default().members.into_iter().flat_map(|row| row.member);
+    let servers = Vec::from_iter(members.filter(cairn_model::rules::member::is_server).map(|member| member.id));
     client.remove_member(id).await?;
     if !held.is_empty() {
         tell!("warning: these tasks may still run there, and wait for their `disconnect`: {}", held.join(", "));
@@ -164,6 +166,10 @@ pub(super) async fn remove(client: &Client, id: NodeId, output: Output) -> Resul
     if let Some((owner, _)) = stranded.first() {
         tell!("to bring them back, run `cairn reset` on that node's data directory, and start it with --join");
         tell!("if that machine is lost, restore their backups: cairn volume restore {owner}");
+        tell!("without a backup, start with an empty volume: cairn volume delete --force {owner}");
+    }
+    if servers.len() == 3 && servers.contains(&id.0) {
+        tell!("warning: two servers are left, and the loss of either stops the cluster; add a third");
     }
     let volumes: Vec<_> = stranded.into_iter().map(|(_, volume)| volume).collect();
     let document = Removed { removed: id.0, stranded_volumes: volumes };

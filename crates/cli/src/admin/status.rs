@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use cairn_model::ids::{ClusterId, NodeId};
 use cairn_model::problems::Problem;
 use cairn_model::problems::members::{examine, is_from};
-use cairn_model::proto::v1::{self, Member, MemberRole, MemberStatus, OverviewReply, StatusReply};
+use cairn_model::proto::v1::{Member, MemberRole, MemberStatus, StatusReply};
 use cairn_model::rules::format;
 use cairn_model::rules::member::is_server;
 use cairn_sdk::client::Client;
 use serde::Serialize;
 
+use super::problems::{ProblemView, check, verdict};
 use crate::units::bytes_text;
 use crate::{Failure, Output, output};
 
@@ -42,29 +43,17 @@ pub(super) async fn run(client: &Client, checks: bool, output: Output) -> Result
         return Ok(0);
     }
     let overview = overview.unwrap_or_default();
-    // This machine may fail to reach a node that the member reaches, and it also asks the worker-only nodes.
-    let is_own = |it: &&v1::Problem| own.iter().any(|own| own.kind.name() == it.kind && own.name == it.name);
-    let mut others = overview.problems.iter().filter(|it| !is_own(it)).map(|it| it.text.clone());
-    let mut lines = texts(&own);
-    lines.extend(others.by_ref().take(SHOWN_MAX));
-    lines.extend(others.next().map(|_| format!("{} See: cairn cluster status --check", verdict(&overview))));
+    // This machine may fail to reach a node that the member reaches, and it also asks the worker-only nodes. If the member
+    // knows of a problem too, it knows more of it.
+    let shown = || overview.problems.iter().take(SHOWN_MAX);
+    let is_listed = |own: &&Problem| shown().any(|it| own.kind.name() == it.kind && own.name == it.name);
+    let mut lines = Vec::from_iter(own.iter().filter(|own| !is_listed(own)).map(|own| own.text.clone()));
+    lines.extend(shown().map(|it| it.text.clone()));
+    if overview.problems.len() > SHOWN_MAX {
+        lines.push(format!("{} See: cairn cluster status --check", verdict(&overview)));
+    }
     status_table(output, &status, &each, &lines);
     Ok(0)
-}
-
-fn check(overview: &OverviewReply, output: Output) -> i32 {
-    let problems = overview.problems.iter();
-    match output {
-        Output::Json => output::json(&ProblemsView::new(overview)),
-        Output::Simple => {
-            problems.for_each(|it| output::simple(&[severity(it), &it.kind, &it.subject, &it.name, &it.text]));
-        }
-        Output::Table => {
-            problems.for_each(|it| say!("{}: {}", severity(it), it.text));
-            say!("{}", verdict(overview));
-        }
-    }
-    (!overview.problems.is_empty()).into()
 }
 
 /// Asks each node for its own status from this machine, and derives the problems that the answers show.
@@ -80,59 +69,6 @@ pub(super) async fn probe(client: &Client, status: &StatusReply) -> (Each, Vec<P
 
 fn texts(problems: &[Problem]) -> Vec<String> {
     problems.iter().map(|problem| problem.text.clone()).collect()
-}
-
-/// One sentence that says whether anything is wrong.
-pub(super) fn verdict(overview: &OverviewReply) -> String {
-    let scope = if views_all(overview) { "" } else { " in what you may view" };
-    match count(overview) {
-        0 => format!("No problems{scope}."),
-        1 => format!("1 problem{scope}."),
-        count => format!("{count} problems{scope}."),
-    }
-}
-
-#[derive(Serialize)]
-pub(super) struct ProblemsView<'a> {
-    problems: Vec<ProblemView<'a>>,
-    problem_count: u64,
-    views_all: bool,
-}
-
-impl<'a> ProblemsView<'a> {
-    pub(super) fn new(overview: &'a OverviewReply) -> Self {
-        let problems = overview.problems.iter().map(ProblemView::new).collect();
-        Self { problems, problem_count: count(overview), views_all: views_all(overview) }
-    }
-}
-
-fn count(overview: &OverviewReply) -> u64 {
-    overview.tallies.iter().map(|tally| tally.problems).sum()
-}
-
-fn views_all(overview: &OverviewReply) -> bool {
-    overview.viewer.as_ref().is_some_and(|viewer| viewer.views_all)
-}
-
-pub(super) fn severity(problem: &v1::Problem) -> &'static str {
-    if problem.is_critical { "critical" } else { "warning" }
-}
-
-#[derive(Serialize)]
-struct ProblemView<'a> {
-    kind: &'a str,
-    severity: &'static str,
-    subject: &'a str,
-    name: &'a str,
-    instance: &'a str,
-    text: &'a str,
-}
-
-impl<'a> ProblemView<'a> {
-    fn new(problem: &'a v1::Problem) -> Self {
-        let v1::Problem { kind, subject, name, instance, text, .. } = problem;
-        Self { kind, severity: severity(problem), subject, name, instance, text }
-    }
 }
 
 fn role_name(role: MemberRole) -> &'static str {

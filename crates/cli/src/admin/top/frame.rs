@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::Sort;
 use crate::Failure;
-use crate::admin::status::ProblemsView;
+use crate::admin::problems::ProblemsView;
 use crate::admin::worker::status_name;
 
 pub(super) struct Frame {

@@ -1,13 +1,15 @@
 //! The lines of `cairn top`.
 
+use std::collections::BTreeMap;
+
 use cairn_model::ids::ClusterId;
-use cairn_model::proto::v1::{Member, Traffic, Worker};
+use cairn_model::proto::v1::{Member, Traffic, Worker, WorkerStatus};
 use cairn_model::rules::member::is_server;
 use cairn_model::rules::scheduling::title;
 
 use super::Sort;
 use super::frame::{Frame, Used};
-use crate::admin::status;
+use crate::admin::problems;
 use crate::admin::worker::shown_status;
 use crate::output::columns;
 use crate::units::bytes_text;
@@ -19,20 +21,24 @@ const NORMAL: &str = "0";
 const BOLD: &str = "1";
 pub(super) const RED: &str = "1;31";
 const GREEN: &str = "1;32";
+pub(super) const REVERSED: &str = "7";
 
-/// The second line is the verdict. With a `screen` of rows and columns, the sections share its height.
-pub(super) fn lines(frame: &Frame, sort: Sort, screen: Option<(usize, usize)>) -> Vec<Line> {
+/// The lines that do not scroll. The last of them is the verdict.
+pub(super) const FIXED_LINES: usize = 2;
+
+/// All lines, the worst first: problems, then members and workers, then tasks. Problems are wrapped at `width`.
+pub(super) fn lines(frame: &Frame, sort: Sort, width: usize) -> Vec<Line> {
     let Frame { overview, status, .. } = frame;
-    let (height, width) = screen.unwrap_or((usize::MAX, usize::MAX));
-    let keys = if screen.is_some() { "  (c, m: sort; q: quit)" } else { "" };
     let cluster = ClusterId(status.cluster_id).hex();
     let mut lines = vec![
-        (NORMAL, format!("cluster {cluster}  term {}  seen by member {}{keys}", status.term, status.id)),
-        (if overview.problems.is_empty() { GREEN } else { RED }, status::verdict(overview)),
+        (NORMAL, format!("cluster {cluster}  term {}  seen by member {}", status.term, status.id)),
+        (if overview.problems.is_empty() { GREEN } else { RED }, problems::verdict(overview)),
     ];
-    let problems =
-        overview.problems.iter().flat_map(|it| wrap(&format!("{}: {}", status::severity(it), it.text), width));
-    lines.extend(cut(problems.collect(), height / 3));
+    for problem in &overview.problems {
+        for (at, line) in problems::lines(problem).iter().enumerate() {
+            lines.extend(wrap(line, width).into_iter().map(|part| (if at == 0 { BOLD } else { NORMAL }, part)));
+        }
+    }
     let counts: Vec<_> = overview.tallies.iter().map(|it| format!("{}s {}", it.subject, it.count)).collect();
     lines.extend([(NORMAL, String::new()), (NORMAL, counts.join("  "))]);
     let members = status.members.iter().flat_map(|row| &row.member).filter(|member| is_server(member));
@@ -41,11 +47,12 @@ pub(super) fn lines(frame: &Frame, sort: Sort, screen: Option<(usize, usize)>) -
     let callers = overview.callers.iter().filter(|it| it.load >= 0.01 || it.waiting > 0);
     let callers = callers.map(|it| vec![it.name.clone(), format!("{:.0}%", it.load * 100.0), it.waiting.to_string()]);
     lines.extend(table(&["CALLER", "WRITE LOAD", "WAITING"], callers.collect()));
-    let workers = frame.workers.iter().map(|worker| worker_row(frame, worker)).collect();
-    let workers = table(&["WORKER", "STATUS", "CPU RESERVED", "USED", "MEMORY RESERVED", "USED"], workers);
-    lines.extend(cut(workers, height.saturating_sub(lines.len()) / 2));
-    let tasks = table(&["TASK", "WORKER", "CPU", "MEMORY", "NAME"], task_rows(frame, sort));
-    lines.extend(cut(tasks, height.saturating_sub(lines.len())));
+    let mut workers = Vec::from_iter(&frame.workers);
+    workers.sort_by_key(|worker| worker.status() == WorkerStatus::Online && !worker.is_disk_full);
+    let workers = workers.into_iter().map(|worker| worker_row(frame, worker)).collect();
+    lines.extend(table(&["WORKER", "STATUS", "CPU RESERVED", "USED", "MEMORY RESERVED", "USED"], workers));
+    let titles = BTreeMap::from_iter(frame.workers.iter().map(|worker| (worker.id, title(worker))));
+    lines.extend(table(&["TASK", "WORKER", "CPU", "MEMORY", "NAME"], task_rows(frame, sort, &titles)));
     lines.into_iter().map(|(style, text)| (style, plain(&text))).collect()
 }
 
@@ -54,21 +61,17 @@ pub(super) fn plain(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
-/// Breaks a text between words into at most two lines, and marks a cut.
-fn wrap(text: &str, width: usize) -> Vec<Line> {
-    let Some((end, _)) = text.char_indices().nth(width) else { return vec![(NORMAL, text.into())] };
-    let (first, rest) = text.split_at(text[..end].rfind(' ').unwrap_or(end));
-    let shown: String = rest.chars().take(width.saturating_sub(2)).collect();
-    let mark = if shown.len() < rest.len() { "…" } else { "" };
-    vec![(NORMAL, first.into()), (NORMAL, format!(" {shown}{mark}"))]
-}
-
-fn cut(mut lines: Vec<Line>, most: usize) -> Vec<Line> {
-    let most = most.max(4);
-    if lines.len() > most {
-        let hidden = lines.drain(most - 1..).count();
-        lines.push((NORMAL, format!("({hidden} more lines)")));
+/// Breaks a text between words. Its further lines are indented more than its first.
+fn wrap(text: &str, width: usize) -> Vec<String> {
+    let indent = " ".repeat((text.len() - text.trim_start().len() + 4).min(width / 2));
+    let mut lines = Vec::new();
+    let mut rest = text.to_owned();
+    while let Some((end, _)) = rest.char_indices().nth(width) {
+        let end = rest[..end].rfind(' ').filter(|space| *space > indent.len()).unwrap_or(end);
+        lines.push(rest[..end].to_owned());
+        rest = format!("{indent}{}", rest[end..].trim_start());
     }
+    lines.push(rest);
     lines
 }
 
@@ -104,10 +107,12 @@ fn worker_row(frame: &Frame, worker: &Worker) -> Vec<String> {
     ]
 }
 
-pub(super) fn task_rows(frame: &Frame, sort: Sort) -> Vec<Vec<String>> {
+/// A worker without a title is shown by its id.
+pub(super) fn task_rows(frame: &Frame, sort: Sort, titles: &BTreeMap<u64, String>) -> Vec<Vec<String>> {
     let rows = frame.tasks(sort).into_iter().map(|task| {
         let [cpu, memory] = used_cells(task.used);
-        vec![task.id.to_string(), task.worker.to_string(), cpu, memory, task.name.into()]
+        let worker = titles.get(&task.worker).cloned().unwrap_or_else(|| task.worker.to_string());
+        vec![task.id.to_string(), worker, cpu, memory, task.name.into()]
     });
     rows.collect()
 }
@@ -115,4 +120,19 @@ pub(super) fn task_rows(frame: &Frame, sort: Sort) -> Vec<Vec<String>> {
 fn used_cells(used: Used) -> [String; 2] {
     [used.cpu_milli.map(|milli| format!("{milli}m")), used.memory_bytes.map(bytes_text)]
         .map(|cell| cell.unwrap_or_else(|| "-".into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrapped_text_fits_and_loses_no_letter() {
+        let text = format!("  remedy: bring it back: {} é é", "é".repeat(100));
+        for width in [1, 2, 7, 20, 80] {
+            let lines = wrap(&text, width);
+            assert!(lines.iter().all(|line| line.chars().count() <= width), "{lines:?}");
+            assert_eq!(lines.concat().replace(' ', ""), text.replace(' ', ""));
+        }
+    }
 }

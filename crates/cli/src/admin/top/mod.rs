@@ -2,7 +2,9 @@
 
 mod frame;
 mod layout;
+mod scroll;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_model::error::Context as _;
@@ -11,6 +13,7 @@ use cairn_sys::terminal::console::{self, Keys};
 use clap::{Args, ValueEnum};
 
 use self::frame::Frame;
+use self::scroll::Scroll;
 use crate::{Connection, Failure, Output, output};
 
 const PERIOD: Duration = Duration::from_secs(2);
@@ -52,8 +55,10 @@ impl TopCommand {
         let frame = Frame::fetch(&client, Some(&first)).await?;
         match connection.output {
             Output::Json => output::json(&frame.view(self.sort)),
-            Output::Simple => layout::task_rows(&frame, self.sort).iter().for_each(|row| output::simple(row)),
-            Output::Table => layout::lines(&frame, self.sort, None).iter().for_each(|(_, line)| say!("{line}")),
+            Output::Simple => {
+                layout::task_rows(&frame, self.sort, &BTreeMap::new()).iter().for_each(|row| output::simple(row))
+            }
+            Output::Table => layout::lines(&frame, self.sort, usize::MAX).iter().for_each(|(_, line)| say!("{line}")),
         }
         Ok(())
     }
@@ -65,6 +70,7 @@ async fn follow(client: &Client, mut frame: Frame, mut sort: Sort) -> Result<(),
     let mut stop = Box::pin(cairn_sys::stop_signal());
     let mut quits = console::quits();
     let mut screen = Screen::enter();
+    let mut scroll = Scroll::default();
     let mut period = FIRST_PERIOD;
     let mut error: Option<String> = None;
     loop {
@@ -74,7 +80,7 @@ async fn follow(client: &Client, mut frame: Frame, mut sort: Sort) -> Result<(),
         });
         let mut late = Box::pin(client.pause(period + PATIENCE));
         let fetched = loop {
-            screen.draw(&frame, sort, error.as_deref());
+            screen.draw(&frame, sort, &mut scroll, error.as_deref());
             tokio::select! {
                 biased;
                 _ = &mut stop => return Ok(()),
@@ -87,7 +93,7 @@ async fn follow(client: &Client, mut frame: Frame, mut sort: Sort) -> Result<(),
                         keys.suspend().context(|| "suspend".into())?;
                         screen = Screen::enter();
                     }
-                    Some(typed) if !typed.iter().any(|key| QUIT_KEYS.contains(key)) => {}
+                    Some(typed) if !typed.iter().any(|key| QUIT_KEYS.contains(key)) => scroll.press(typed),
                     _ => return Ok(()),
                 },
                 Some(()) = async { resizes.as_mut()?.recv().await } => {}
@@ -110,13 +116,19 @@ impl Screen {
         Self
     }
 
-    fn draw(&self, frame: &Frame, sort: Sort, error: Option<&str>) {
+    fn draw(&self, frame: &Frame, sort: Sort, scroll: &mut Scroll, error: Option<&str>) {
         let size = console::size().filter(|size| size.rows > 0 && size.columns > 0);
         let (rows, columns) = size.map_or((24, 80), |size| (size.rows as usize, size.columns as usize));
-        let mut lines = layout::lines(frame, sort, Some((rows, columns)));
+        let mut lines = layout::lines(frame, sort, columns);
         if let Some(error) = error {
             lines[1] = (layout::RED, layout::plain(&format!("Out of date: {error}")));
         }
+        // The last row names the keys.
+        let body = lines.split_off(layout::FIXED_LINES);
+        let shown = scroll.window(body.len(), rows.saturating_sub(layout::FIXED_LINES + 1));
+        let place = format!("lines {} to {} of {}", shown.start + 1, shown.end, body.len());
+        lines.extend_from_slice(&body[shown]);
+        lines.push((layout::REVERSED, format!("{place}  arrows, space, b: scroll  c, m: sort  q: quit")));
         let styled = lines.iter().take(rows).map(|(style, line)| {
             format!("\x1b[K\x1b[{style}m{}\x1b[m", output::one_line(line).chars().take(columns).collect::<String>())
         });
