@@ -4,7 +4,8 @@ import { actorNodes, actors as listActors } from "./api.js";
 import { h } from "./dom.js";
 import { duration, natural, size } from "./format.js";
 import { nothing, select } from "./lists.js";
-import { alarm, facts, gauge, heading, link, note, state, table } from "./widgets.js";
+import { table } from "./table.js";
+import { alarm, facts, gauge, heading, link, note, state } from "./widgets.js";
 
 /** The actors of a node that are loaded. */
 const LOADED_MAX = 10_000;

@@ -3,6 +3,7 @@
 import { actors } from "./actors.js";
 import * as api from "./api.js";
 import { cluster, servers } from "./cluster.js";
+import { deploys } from "./deploys.js";
 import { h, part, patch } from "./dom.js";
 import { events } from "./events.js";
 import { jobs } from "./jobs.js";
@@ -10,19 +11,22 @@ import { keys } from "./keys.js";
 import * as logs from "./logs.js";
 import { networks } from "./networks.js";
 import { objects } from "./objects.js";
-import { alarms, front, problemCount } from "./overview.js";
+import { front, problemCount } from "./overview.js";
+import { alarms } from "./problems.js";
 import { routes } from "./routes.js";
 import { tasks } from "./tasks.js";
 import { tuples } from "./tuples.js";
 import { vms } from "./vms.js";
 import { volumes } from "./volumes.js";
-import { address, alarm, field, form, note, report } from "./widgets.js";
+import { address, alarm, field, form, nameWorkers, note, report } from "./widgets.js";
 import { workers } from "./workers.js";
 import { workflows } from "./workflows.js";
 
 const PERIOD_MS = 2_000;
 /** A page that is slow to answer waits four times as long before it asks again, up to this. */
 const PERIOD_MAX_MS = 20_000;
+/** How often the names of the workers are read. */
+const NAMES_PERIOD_MS = 30_000;
 
 /** @type {{ name: string, label: string, page: Page }[]} */
 const SECTIONS = [
@@ -30,6 +34,7 @@ const SECTIONS = [
   { name: "cluster", label: "Cluster", page: cluster },
   { name: "workers", label: "Workers", page: workers },
   { name: "jobs", label: "Jobs", page: jobs },
+  { name: "deploys", label: "Deploys", page: deploys },
   { name: "tasks", label: "Tasks", page: tasks },
   { name: "machines", label: "VMs", page: vms },
   { name: "volumes", label: "Volumes", page: volumes },
@@ -49,6 +54,7 @@ let overview;
 /** Counts refreshes: only the latest may draw. */
 let turn = 0;
 let timer = 0;
+let namedAt = -Infinity;
 /** @type {Node | undefined} the outcome of the user's last action */
 let outcome;
 
@@ -63,6 +69,7 @@ async function refresh(isNewPage = false) {
   drawHeader();
   try {
     if (!isNewPage || !overview) overview = await api.overview();
+    await readWorkerNames();
     const began = performance.now();
     const shown = await page(Object.fromEntries(new URLSearchParams(search)), overview);
     period = Math.min(Math.max(period, 4 * (performance.now() - began)), PERIOD_MAX_MS);
@@ -81,12 +88,22 @@ async function refresh(isNewPage = false) {
   if (own === turn && !document.hidden) timer = window.setTimeout(() => refresh(), period);
 }
 
+async function readWorkerNames() {
+  if (performance.now() < namedAt + NAMES_PERIOD_MS) return;
+  // A user who may view no namespace sees the ids alone.
+  const { workers = [] } = await api.query("list_workers", {}).catch(() => ({ workers: [] }));
+  nameWorkers(workers);
+  namedAt = performance.now();
+}
+
 /** @param {Shown} shown */
 function draw(shown) {
   document.title = `${shown.title} · Cairn`;
   drawHeader();
   part("#view").classList.remove("stale");
-  const ofMembers = overview?.problems?.filter(({ subject }) => subject === "member" && section.page !== front);
+  const ofMembers = overview?.problems?.filter(
+    (it) => it.subject === "member" && !it.caused_by && section.page !== front,
+  );
   patch(part("#notice"), [outcome?.cloneNode(true), alarms(ofMembers ?? [])]);
   patch(part("#view"), [h("h1", {}, shown.title), shown.body]);
   logs.follow(shown.logs);

@@ -3,7 +3,8 @@
 import { STEP_MS, chart } from "./chart.js";
 import { h } from "./dom.js";
 import { size, word } from "./format.js";
-import { facts, heading, link, state, table, time } from "./widgets.js";
+import { table } from "./table.js";
+import { facts, heading, link, state, time } from "./widgets.js";
 
 const HOUR_MS = 3_600_000;
 

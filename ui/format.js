@@ -51,11 +51,15 @@ export const natural = new Intl.Collator("en", { numeric: true }).compare;
 /** @param {string | number} milli thousandths of a CPU */
 export const cpus = (milli = 0) => `${(Number(milli) / 1000).toLocaleString("en", { maximumFractionDigits: 2 })} CPU`;
 
-/** @param {string | number} ms */
-export function duration(ms = 0) {
+/**
+ * @param {string | number} ms
+ * @param {boolean} isWhole it has only whole units, and otherwise three digits
+ */
+export function duration(ms = 0, isWhole = false) {
   const units = Object.entries({ d: 86_400_000, h: 3_600_000, min: 60_000, s: 1_000 });
   const [unit, length] = units.find(([, length]) => Number(ms) >= length) ?? ["ms", 1];
-  return `${rounded(Math.max(0, Number(ms)) / length)} ${unit}`;
+  const count = Math.max(0, Number(ms)) / length;
+  return `${isWhole ? Math.floor(count) : rounded(count)} ${unit}`;
 }
 
 /**

@@ -3,13 +3,15 @@
 import { query } from "./api.js";
 import { h } from "./dom.js";
 import { duration, word } from "./format.js";
+import { history } from "./history.js";
 import { awaitsPromotion, jobActions } from "./job-actions.js";
 import { nothing, select } from "./lists.js";
-import { alarms, problemsOf } from "./overview.js";
+import { alarms, problemsOf } from "./problems.js";
+import { table } from "./table.js";
 import { health, isLive, measureTasks, ports, taskPage, why, workerOf } from "./tasks.js";
 import { usageCells } from "./usage.js";
 import { versionsPage } from "./versions.js";
-import { facts, heading, link, row, runLink, state, table, taskLink, time, workerLink } from "./widgets.js";
+import { facts, heading, link, row, runLink, state, taskLink, time, workerLink, workerTitle } from "./widgets.js";
 
 /** Instances on a page: as many as one stream of output carries. */
 const PAGE = 50;
@@ -73,7 +75,7 @@ export async function jobs(params, overview) {
   if (params.name) return jobPage(params.name, params, overview);
   const all = (await allJobs()).filter(({ spec }) => !guestOf(spec));
   const { shown, head, foot } = select({ page: "jobs", params, noun: "job" }, all, (it) => [
-    `${it.job.name} ${kindOf(it.spec)} ${pauseOf(it)} ${problemsOf(overview, "job", it.job.name)[0]?.text ?? ""}`,
+    `${it.job.name} ${kindOf(it.spec)} ${pauseOf(it)} ${problemsOf(overview, "job", it.job.name)[0]?.cause ?? ""}`,
     stateOf(it),
   ]);
   const rows = shown.map((summary) => {
@@ -84,7 +86,7 @@ export async function jobs(params, overview) {
       stateCell(summary),
       spec.service && `${healthy} of ${wantedOf(job, spec)}`,
       job.version,
-      h("span", { class: "bad" }, problemsOf(overview, "job", job.name)[0]?.text.slice(`Job ${job.name} `.length)),
+      h("span", { class: "bad" }, problemsOf(overview, "job", job.name)[0]?.cause.replace(`Job ${job.name} `, "")),
     ];
   });
   const empty = nothing(params, "No jobs. Start one with: cairn job run FILE");
@@ -120,14 +122,15 @@ async function jobPage(name, params, overview) {
     }),
     !guestOf(spec) && jobActions(job, spec, overview),
   ];
+  const timeline = [heading("Timeline"), await history(name, versions)];
   if (!spec.service) {
     const begun = runs.at(-1)?.steps.filter(({ task }) => task) ?? [];
     const found = await Promise.all(begun.map(({ task }) => query("get_task", { id: task })));
     const tasks = found.flatMap(({ found }) => found ?? []);
-    return { title: name, body: [head, await why(tasks), heading("Runs"), runsTable(runs)], logs: tasks };
+    return { title: name, body: [head, await why(tasks), heading("Runs"), runsTable(runs), timeline], logs: tasks };
   }
   const list = select({ page: "jobs", params, noun: "instance", size: PAGE }, instances.filter(isLive), (task) => [
-    `${task.spec.name} worker ${workerOf(task)}`,
+    `${task.spec.name} worker ${workerTitle(workerOf(task) ?? "")}`,
     health(task),
   ]);
   const { shown } = list;
@@ -168,6 +171,7 @@ async function jobPage(name, params, overview) {
     list.head,
     table(["Instance", "Worker", "Health", "Version", "Restarts", "CPU", "Memory", "Address"], rows),
     list.foot,
+    timeline,
   ];
   return { title: name, body, logs: [...failed, ...shown].slice(0, PAGE) };
 }

@@ -3,7 +3,8 @@
 import { range } from "./api.js";
 import { h } from "./dom.js";
 import { base64Of, bytesOf, textOf } from "./format.js";
-import { alarm, field, filter, heading, link, pager, row, table } from "./widgets.js";
+import { table } from "./table.js";
+import { alarm, field, filter, heading, link, pager, row } from "./widgets.js";
 
 const PAGE = 100;
 const VERSIONS = 10;

@@ -8,13 +8,18 @@ import { address, field, form, pager } from "./widgets.js";
 export const PAGE = 100;
 
 /**
- * Selects from a list that is loaded whole, in the natural order of its texts.
+ * Selects from a list that is loaded whole, in the natural order of its texts. If a column is to be sorted, it has
+ * all rows on one page, unless `size` is given.
  * @template T
  * @param {{ page: string, params: Params, noun: string, size?: number, isSorted?: boolean }} list
  * @param {T[]} items
  * @param {(item: T) => [text: string, state?: string]} describe
  */
-export function select({ page, params, noun, size = PAGE, isSorted = false }, items, describe) {
+export function select(
+  { page, params, noun, size = params.sort ? Infinity : PAGE, isSorted = false },
+  items,
+  describe,
+) {
   const found = items
     .map((item) => ({ item, described: describe(item) }))
     .filter(({ described }) => matches(described.join(" "), params.search));
@@ -38,11 +43,12 @@ export function select({ page, params, noun, size = PAGE, isSorted = false }, it
  * Has the member search a table that may be too long to load.
  * @param {{ page: string, params: Params, noun: string }} list
  * @param {object} table
+ * @param {Content} [fields] further fields of the search
  */
-export async function browse({ page, params, noun }, table) {
+export async function browse({ page, params, noun }, table, fields) {
   const found = await query("browse", { ...table, search: params.search, state: params.state, after: params.from });
   const counts = new Map(found.states?.map(({ state = "", count }) => [state, Number(count)]));
-  return { ...found, head: head(page, params, noun, counts), foot: pager(page, params, found.next) };
+  return { ...found, head: head(page, params, noun, counts, fields), foot: pager(page, params, found.next) };
 }
 
 /**
@@ -60,15 +66,17 @@ export const matches = (text, search = "") =>
  * @param {Params} params
  * @param {string} hint
  */
-export const nothing = (params, hint) => (params.search || params.state || params.from ? "No matches." : hint);
+export const nothing = (params, hint) =>
+  params.search || params.state || params.from || params.since || params.until ? "No matches." : hint;
 
 /**
  * @param {string} page
  * @param {Params} params
  * @param {string} noun
  * @param {Map<string, number>} counts by state
+ * @param {Content} [fields]
  */
-function head(page, params, noun, counts) {
+function head(page, params, noun, counts, fields) {
   const to = (/** @type {Params} */ changed) => address(page, { ...params, from: "", ...changed });
   const chip = (text = "", state = "") =>
     h("a", { class: "chip", href: to({ state }), "aria-current": state === (params.state ?? "") && "true" }, text);
@@ -78,7 +86,7 @@ function head(page, params, noun, counts) {
   return h(
     "div",
     { class: "list-head" },
-    form(search, "Show", (values) => (location.hash = to(values))),
+    form([search, fields], "Show", (values) => (location.hash = to(values))),
     chip(counted(total, noun)),
     states.map((state) => chip(`${(counts.get(state) ?? 0).toLocaleString("en")} ${state}`, state)),
   );

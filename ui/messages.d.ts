@@ -56,7 +56,27 @@ interface Problem {
   subject: string;
   name?: string;
   instance?: string;
-  text: string;
+  text?: string;
+  id: string;
+  since_ms?: string;
+  impact: string;
+  effect: string;
+  cause: string;
+  remedy: string;
+  caused_by?: string;
+  deploy?: { job: string; version: string; at_ms?: string };
+}
+interface Deploy {
+  id: string;
+  author?: string;
+  note?: string;
+  folder?: string;
+  change?: { job: string; version?: string; changed?: boolean; goal?: string };
+  state: string;
+  result?: string;
+  began_ms?: string;
+  ended_ms?: string;
+  superseded_by?: string;
 }
 
 interface Resources {
@@ -71,6 +91,7 @@ interface WorkerRow {
   used?: Resources;
   features?: string[];
   drain_wanted?: boolean;
+  lease_ms?: string;
   counted?: { name: string; count: number }[];
   taken?: { name: string; numbers?: number[] }[];
 }
@@ -121,6 +142,7 @@ interface Guest {
 }
 interface JobSpec {
   name: string;
+  folder?: string;
   schedule?: string;
   timezone?: string;
   service?: { count?: number; on_all_workers?: boolean; update?: { canary?: number } };
@@ -337,6 +359,8 @@ interface Answers {
   };
   get_task: { found?: Task; waiting_for?: string; workers?: { worker: string; lacks?: string; help?: string }[] };
   list_events: { events?: Decision[] };
+  list_deploys: { deploys?: Deploy[] };
+  list_problem_changes: { changes?: { problem: Problem; event?: string; at_ms?: string }[] };
   list_workers: { workers?: WorkerRow[] };
   list_volumes: {
     volumes?: Volume[];

@@ -2,7 +2,8 @@
 
 import { query } from "./api.js";
 import { nothing, select } from "./lists.js";
-import { facts, link, state, table, workerLink } from "./widgets.js";
+import { table } from "./table.js";
+import { facts, link, state, workerLink } from "./widgets.js";
 
 /** @param {number} address */
 const dotted = (address) => [24, 16, 8, 0].map((shift) => (address >>> shift) & 255).join(".");

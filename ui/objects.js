@@ -4,7 +4,8 @@ import { query } from "./api.js";
 import { h } from "./dom.js";
 import { natural, size, textOf } from "./format.js";
 import { browse, nothing } from "./lists.js";
-import { facts, heading, link, pager, runLink, table } from "./widgets.js";
+import { table } from "./table.js";
+import { facts, heading, link, pager, runLink } from "./widgets.js";
 
 /** @type {Page} */
 export async function objects(params) {

@@ -4,7 +4,9 @@ import { trafficCharts } from "./cluster.js";
 import { h } from "./dom.js";
 import { counted } from "./format.js";
 import { select } from "./lists.js";
-import { address, alarm, heading, link, note, state, table } from "./widgets.js";
+import { advice, impactOf, since } from "./problems.js";
+import { table } from "./table.js";
+import { address, heading, link, note, state, workerLink } from "./widgets.js";
 
 /** @type {Record<string, { label: string, page: string, params: (problem: Problem) => Params }>} */
 const SUBJECTS = {
@@ -20,23 +22,6 @@ const SUBJECTS = {
 /** @param {Overview} overview */
 export const problemCount = ({ tallies }) => tallies.reduce((sum, { problems = 0 }) => sum + Number(problems), 0);
 
-/**
- * The problems of one thing.
- * @param {Overview} overview
- * @param {string} subject
- * @param {string} name
- */
-export const problemsOf = ({ problems = [] }, subject, name) =>
-  problems.filter((problem) => problem.subject === subject && problem.name === name);
-
-/** @param {Problem[]} problems */
-export const alarms = (problems) =>
-  h(
-    "div",
-    {},
-    problems.map(({ text }) => alarm(text)),
-  );
-
 /** @type {Page} */
 export async function front(params, overview) {
   const { problems = [], tallies, viewer, reports } = overview;
@@ -50,31 +35,35 @@ export async function front(params, overview) {
       h("span", { class: `state ${problems ? "bad" : "good"}` }, problems ? counted(problems, "problem") : "OK"),
     ),
   );
-  const severity = (/** @type {Problem} */ problem) => (problem.is_critical ? "critical" : "warning");
   const { shown, head, foot } = select(
     { page: "overview", params, noun: "problem", isSorted: true },
     problems,
-    (it) => [`${it.kind} ${it.text}`, severity(it)],
+    (it) => [`${it.kind} ${it.cause}`, impactOf(it)],
   );
-  const rows = shown.map((problem) => {
-    const { subject, name, instance, text } = problem;
-    const what =
-      subject === "task"
-        ? `task ${instance}`
-        : name
-          ? `${subject === "run" ? "workflow" : subject} ${name}`
-          : "cluster";
-    return [state(severity(problem)), link(what, SUBJECTS[subject].page, SUBJECTS[subject].params(problem)), text];
-  });
+  const rows = shown.map((problem) => [
+    h("div", { class: problem.caused_by && "caused" }, state(impactOf(problem))),
+    place(problem),
+    since(problem),
+    [h("div", { class: "cause" }, problem.cause), advice(problem)],
+  ]);
   const body = [
     !viewer.views_all && note("This covers only what you may view."),
-    h("div", { class: "tiles" }, tiles),
     Boolean(total > 10 || params.search || params.state) && head,
-    total > 0 && table(["Severity", "Where", "Cause"], rows, "No matches."),
+    total > 0 && table(["Impact", "Where", "Since", "Cause"], rows, "No matches."),
     total > problems.length && note(`The list has the first ${problems.length}.`),
     foot,
+    h("div", { class: "tiles" }, tiles),
     heading("Traffic"),
     trafficCharts(reports),
   ];
   return { title: total > 0 ? counted(total, "problem") : "No problems", body };
+}
+
+/** @param {Problem} problem */
+function place(problem) {
+  const { subject, name, instance } = problem;
+  const to = (/** @type {string} */ text) => link(text, SUBJECTS[subject].page, SUBJECTS[subject].params(problem));
+  if (subject === "worker") return workerLink(name);
+  if (subject === "task") return to(`task ${instance}`);
+  return name ? to(`${subject === "run" ? "workflow" : subject} ${name}`) : to("cluster");
 }

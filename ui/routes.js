@@ -2,7 +2,8 @@
 
 import { query } from "./api.js";
 import { nothing, select } from "./lists.js";
-import { link, table } from "./widgets.js";
+import { table } from "./table.js";
+import { link } from "./widgets.js";
 
 /** @param {RouteStatus} route */
 function certificate({ claim, expires_ms, problem }) {

@@ -4,8 +4,9 @@ import { query } from "./api.js";
 import { h } from "./dom.js";
 import { cpus, duration, size, word } from "./format.js";
 import { browse, nothing } from "./lists.js";
+import { table } from "./table.js";
 import { measure, usageCells, usageCharts } from "./usage.js";
-import { facts, heading, link, state, table, taskLink, time, workerLink } from "./widgets.js";
+import { facts, heading, link, state, taskLink, time, workerLink } from "./widgets.js";
 
 /** @type {Page} */
 export const tasks = async (params) =>

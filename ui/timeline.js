@@ -2,7 +2,8 @@
 
 import { h } from "./dom.js";
 import { duration, textOf, word } from "./format.js";
-import { link, runLink, table, taskLink } from "./widgets.js";
+import { table } from "./table.js";
+import { link, runLink, taskLink } from "./widgets.js";
 
 /**
  * @typedef {object} Bar

@@ -4,7 +4,8 @@ import { query } from "./api.js";
 import { h } from "./dom.js";
 import { duration, size } from "./format.js";
 import { browse, nothing, select } from "./lists.js";
-import { link, state, table } from "./widgets.js";
+import { table } from "./table.js";
+import { link, state } from "./widgets.js";
 
 /** @type {Page} */
 export async function tuples(params, overview) {

@@ -4,7 +4,8 @@ import { jobFile } from "./api.js";
 import { h } from "./dom.js";
 import { word } from "./format.js";
 import { revertButton } from "./job-actions.js";
-import { heading, link, row, table, time } from "./widgets.js";
+import { table } from "./table.js";
+import { heading, link, row, time } from "./widgets.js";
 
 /** Units by the ending of a field's name, the largest first. */
 const UNITS = {
@@ -36,7 +37,23 @@ export async function versionsPage({ job, versions }, params, overview) {
     it !== shown && it !== base && link("Compare", "jobs", { name, version: shown.version, base: it.version }),
     it.version !== job.version && revertButton(job, it, overview),
   ]);
-  const [before, after] = [base, shown].map((it) => new Map(it && settings(it.spec)));
+  const body = [
+    row(link(`Back to ${name}`, "jobs", { name })),
+    table(["Version", "Submitted", "Notes", "Difference", "Action"], rows.reverse()),
+    base && [heading(`From version ${base.version} to ${shown.version}`), difference(base, shown)],
+    heading("Job file"),
+    h("pre", {}, await jobFile(name, shown.version)),
+  ];
+  return { title: `${name}, version ${shown.version}`, body };
+}
+
+/**
+ * The settings in which two versions differ.
+ * @param {JobVersion} base
+ * @param {JobVersion} shown
+ */
+export function difference(base, shown) {
+  const [before, after] = [base, shown].map((it) => new Map(settings(it.spec)));
   const changes = [...new Set([...before.keys(), ...after.keys()])]
     .filter((key) => before.get(key) !== after.get(key))
     .map((key) => [
@@ -44,17 +61,7 @@ export async function versionsPage({ job, versions }, params, overview) {
       h("del", {}, unshared(before.get(key), after.get(key))),
       h("ins", {}, unshared(after.get(key), before.get(key))),
     ]);
-  const body = [
-    row(link(`Back to ${name}`, "jobs", { name })),
-    table(["Version", "Submitted", "Notes", "Difference", "Action"], rows.reverse()),
-    base && [
-      heading(`From version ${base.version} to ${shown.version}`),
-      table(["Setting", `Version ${base.version}`, `Version ${shown.version}`], changes, "No difference."),
-    ],
-    heading("Job file"),
-    h("pre", {}, await jobFile(name, shown.version)),
-  ];
-  return { title: `${name}, version ${shown.version}`, body };
+  return table(["Setting", `Version ${base.version}`, `Version ${shown.version}`], changes, "No difference.");
 }
 
 /** The lines of a text between those that it shares with another at its start and its end. */

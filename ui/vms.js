@@ -5,10 +5,11 @@ import { execute } from "./api.js";
 import { size, word } from "./format.js";
 import { allJobs, getJob, guestOf } from "./jobs.js";
 import { nothing, select } from "./lists.js";
-import { alarms, problemsOf } from "./overview.js";
+import { alarms, problemsOf } from "./problems.js";
+import { table } from "./table.js";
 import { health, isLive, measureTasks, ports, why } from "./tasks.js";
 import { usageCells, usageCharts } from "./usage.js";
-import { facts, link, row, state, table, workerLink } from "./widgets.js";
+import { facts, link, row, state, workerLink } from "./widgets.js";
 
 const PAGE = 20;
 

@@ -3,7 +3,8 @@
 import { query } from "./api.js";
 import { duration, size, word } from "./format.js";
 import { nothing, select } from "./lists.js";
-import { heading, link, note, state, table, taskLink, workerLink } from "./widgets.js";
+import { table } from "./table.js";
+import { heading, link, note, state, taskLink, workerLink } from "./widgets.js";
 
 /** @param {Volume} volume */
 const stateOf = ({ is_deleted, is_replaced, orders, attempt, is_made }) =>

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 
 const TONES = {
-  good: ["healthy", "running", "succeeded", "leader", "follower", "online", "ready", "available"],
+  good: ["healthy", "running", "succeeded", "leader", "follower", "online", "ready", "available", "resolved"],
   bad: [
     "down",
     "failed",
@@ -16,6 +16,8 @@ const TONES = {
     "offline",
     "critical",
     "not ready",
+    "outage",
+    "data at risk",
   ],
   warn: [
     "waiting",
@@ -37,6 +39,9 @@ const TONES = {
     "draining",
     "warning",
     "held",
+    "work stalled",
+    "work failed",
+    "abandoned",
   ],
 };
 
@@ -56,8 +61,26 @@ export function address(page, params = {}) {
  */
 export const link = (text, page, params) => h("a", { href: address(page, params) }, text);
 
+/** @type {Map<string, string>} */
+const workerNames = new Map();
+
+/**
+ * Remembers the names of workers, which are their labels `name`.
+ * @param {WorkerRow[]} workers
+ */
+export function nameWorkers(workers) {
+  workerNames.clear();
+  for (const { id, features = [] } of workers) {
+    const label = features.find((feature) => feature.startsWith("name="));
+    if (label) workerNames.set(id, label.slice("name=".length));
+  }
+}
+
+/** @param {string} id */
+export const workerTitle = (id) => (workerNames.has(id) ? `${id} (${workerNames.get(id)})` : id);
+
 /** @param {string} [worker] */
-export const workerLink = (worker) => worker && link(`worker ${worker}`, "workers", { worker });
+export const workerLink = (worker) => worker && link(`worker ${workerTitle(worker)}`, "workers", { worker });
 
 /**
  * @param {Content} text
@@ -90,7 +113,7 @@ export const alarm = (...content) => h("p", { class: "alarm" }, content);
 export const row = (...content) => h("p", { class: "row" }, content);
 
 /** @param {string} [ms] since the Unix epoch */
-export const time = (ms) => ms && h("time", {}, new Date(Number(ms)).toLocaleString());
+export const time = (ms) => ms && h("time", { "data-ms": ms }, new Date(Number(ms)).toLocaleString());
 
 /** @param {string} name */
 export function state(name) {
@@ -109,24 +132,6 @@ export function facts(values) {
 }
 
 /**
- * @param {string[]} columns
- * @param {Content[][]} rows
- * @param {string} empty what stands in its place without rows
- */
-export function table(columns, rows, empty = "None.") {
-  if (rows.length === 0) return h("p", { class: "muted" }, empty);
-  const head = columns.map((name) => h("th", { scope: "col" }, name));
-  const body = rows.map((cells) =>
-    h(
-      "tr",
-      {},
-      cells.map((cell, place) => h("td", { "data-column": columns[place] }, cell)),
-    ),
-  );
-  return h("div", { class: "table" }, h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)));
-}
-
-/**
  * Links to the first page and the next.
  * @param {string} page
  * @param {Params} params
@@ -136,6 +141,7 @@ export const pager = (page, params, next) =>
   row(
     params.from && link("First page", page, { ...params, from: "" }),
     next && link("Next page", page, { ...params, from: next }),
+    params.sort && (params.from || next) && h("span", { class: "muted" }, "Only the rows of this page are sorted."),
   );
 
 /**
@@ -166,6 +172,24 @@ export function form(fields, verb, submit) {
  * @param {Content[]} fields
  */
 export const filter = (page, ...fields) => form(fields, "Show", (values) => (location.hash = address(page, values)));
+
+/**
+ * The fields of a span of time, in the browser's time zone.
+ * @param {Params} params
+ */
+export const timeFields = ({ since, until }) => [
+  field("From", { name: "since", type: "datetime-local", value: since }),
+  field("Before", { name: "until", type: "datetime-local", value: until }),
+];
+
+/**
+ * That span, as queries take it.
+ * @param {Params} params
+ */
+export function timeSpan({ since, until }) {
+  const [since_ms, until_ms] = [since, until].map((text) => (text ? Math.max(1, Date.parse(text) || 0) : 0));
+  return { since_ms, until_ms };
+}
 
 /**
  * Refreshes the page, with the outcome of an action above it.

@@ -3,11 +3,12 @@
 import { button } from "./actions.js";
 import { execute, query } from "./api.js";
 import { cpus, size, word } from "./format.js";
-import { nothing, select } from "./lists.js";
-import { alarms, problemsOf } from "./overview.js";
+import { PAGE, nothing, select } from "./lists.js";
+import { alarms, problemsOf } from "./problems.js";
+import { table } from "./table.js";
 import { taskList } from "./tasks.js";
 import { latest, measure, usageCharts } from "./usage.js";
-import { facts, gauge, heading, link, note, row, state, table, workerLink } from "./widgets.js";
+import { facts, gauge, heading, link, note, row, state, workerLink, workerTitle } from "./widgets.js";
 
 const RESOURCES = ["CPU reserved", "CPU used", "Memory reserved", "Memory used", "Disk reserved"];
 
@@ -22,7 +23,7 @@ export async function workers(params, overview) {
     return workerPage(worker, members.get(worker.id), params, overview);
   }
   const { shown, head, foot } = select(
-    { page: "workers", params, noun: "worker" },
+    { page: "workers", params, noun: "worker", size: PAGE },
     workers.filter(({ id }) => word(members.get(id)?.role) !== "removed"),
     (worker) => [`worker ${worker.id} ${addressOf(worker.id)} ${worker.features?.join(" ") ?? ""}`, statusOf(worker)],
   );
@@ -46,11 +47,14 @@ export async function workers(params, overview) {
 const isUp = (worker) => word(worker.status) !== "offline";
 
 /**
- * A worker also drains by itself while its node shuts down.
+ * A worker also drains by itself while its node shuts down. To keep its tasks, it then takes a longer lease, and stops.
  * @param {WorkerRow} worker
  */
-const statusOf = ({ status, drain_wanted }) =>
-  word(status) === "draining" && !drain_wanted ? "stopping" : word(status);
+function statusOf({ status, drain_wanted, lease_ms }) {
+  if (word(status) !== "draining") return word(status);
+  if (lease_ms) return "stopped";
+  return drain_wanted ? "draining" : "stopping";
+}
 
 /**
  * @param {WorkerRow} worker
@@ -109,5 +113,5 @@ async function workerPage(worker, member, params, overview) {
     heading("Tasks"),
     await taskList("workers", params),
   ];
-  return { title: `Worker ${id}`, body };
+  return { title: `Worker ${workerTitle(id)}`, body };
 }

@@ -5,8 +5,22 @@ import { execute, query } from "./api.js";
 import { h } from "./dom.js";
 import { base64Of, duration, word } from "./format.js";
 import { browse, nothing } from "./lists.js";
+import { table } from "./table.js";
 import { timeline, waitsFor } from "./timeline.js";
-import { alarm, facts, field, heading, link, pager, row, runLink, state, table, time } from "./widgets.js";
+import {
+  alarm,
+  facts,
+  field,
+  heading,
+  link,
+  pager,
+  row,
+  runLink,
+  state,
+  time,
+  timeFields,
+  timeSpan,
+} from "./widgets.js";
 
 /** Entries of a journal on a page. */
 const PAGE = 200;
@@ -30,7 +44,11 @@ export async function workflows(params, overview) {
     runs = [],
     head,
     foot,
-  } = await browse({ page: "workflows", params, noun: "run" }, { runs: params.workflow ?? "" });
+  } = await browse(
+    { page: "workflows", params, noun: "run" },
+    { runs: params.workflow ?? "", ...timeSpan(params) },
+    timeFields(params),
+  );
   const rows = runs.map((run) => [
     runLink(run),
     stateOf(run),

@@ -161,7 +161,7 @@ test("a service gets healthy, writes logs, and moves when its worker is killed",
   const moved = await page.locator("tr", { hasText: "worker 3" }).getByRole("link").first().innerText();
   cluster.children[2].kill("SIGKILL");
   await see("Member 3 does not answer");
-  await see(new RegExp(`${moved}worker [12]healthy`), "tr");
+  await see(new RegExp(`${moved}worker [12] \\(.+\\)healthy`), "tr");
   await see(new RegExp(`${moved} .* on [12]`), "#logs div");
   await open("Events", "main");
   await enter({ Worker: "3", Kind: "started" });

@@ -54,8 +54,40 @@ test("the front page lists what --check lists, with causes", async () => {
   await see("5 problems", "h1");
   await picture("overview");
   const { code, stdout } = await cairn("cluster status --check -o json").catch((error) => error);
-  const texts = JSON.parse(stdout).problems.map((/** @type {Problem} */ { text }) => text);
-  assert.deepEqual([code, texts], [1, await column("Cause")]);
+  const texts = JSON.parse(stdout).problems.map((/** @type {Problem} */ { cause }) => cause);
+  assert.deepEqual([code, texts], [1, await page.locator("td .cause").allInnerTexts()]);
+});
+
+test("problems are ranked by their impact, and a table sorts by any column", async () => {
+  const impacts = ["work stalled", "work stalled", "degraded", "work failed", "work failed"];
+  assert.deepEqual(await column("Impact"), impacts);
+  await see(/job backup.*after the deploy of version 1 of backup.*Remedy: Read cairn job logs backup/, "tr");
+  await button("Sort by Impact").click();
+  await page.locator("th[aria-sort=ascending]").waitFor();
+  assert.deepEqual(await column("Impact"), impacts.toSorted());
+});
+
+test("a deploy has its author and its note, and stands in its job's timeline beside a problem", async () => {
+  for (const word of ["one", "two"]) {
+    writeFileSync(join(cluster.dir, "noted.toml"), `name = "noted"\ncommand = ["echo", "${word}"]`);
+    await cairn(`job run ${cluster.dir}/noted.toml --note says-${word}`);
+  }
+  await open("Deploys");
+  await see(/noted.*root.*says-two.*succeeded/, "tr");
+  await picture("deploys");
+  await page.locator("tr", { hasText: "says-two" }).getByRole("link").first().click();
+  await see(/command.*one.*two/, "tr");
+  await picture("deploy");
+  await open("noted");
+  await see(/deploy \d+.*version 2, by root, "says-two"/, "tr");
+  await cairn("job delete noted");
+  await open("Overview");
+  await open("job backup");
+  await see(/work failed.*no space left/, "tr");
+  await picture("job-timeline");
+  await open("Events");
+  await enter({ Before: "2001-01-01T00:00" });
+  await see("No events.");
 });
 
 test("a failed job is triggered, only after a confirmation", async () => {
@@ -231,7 +263,7 @@ test("a worker is drained and resumed", async () => {
   await open("Workers");
   await see(/[\d.]+ of \d+ CPU/, 'td[data-column="CPU used"]');
   await picture("workers");
-  await open("worker 1");
+  await open(/^worker 1 \(.+\)$/);
   await act("Drain");
   await see("draining", ".state");
   assert.equal(JSON.parse(await cairn("worker list -o json"))[0].status, "draining");
@@ -244,11 +276,11 @@ test("a viewer has no action, and the repaired cluster has no problem", async ()
   await cairn("job stop large");
   await button("Log out", "header").click();
   await enter({ Password: await cairn("token create --role cairn:dashboard") });
-  for (const [section, name, verb] of [
-    ["Workers", "worker 1", "Drain"],
+  for (const [section, name, verb] of /** @type {const} */ ([
+    ["Workers", /^worker 1 /, "Drain"],
     ["Jobs", "web", "Restart"],
     ["Workflows", "orders/2", "Signal"],
-  ]) {
+  ])) {
     await open(section);
     await open(name);
     assert.match((await button(verb).getAttribute("title")) ?? "", /^Needs the/);

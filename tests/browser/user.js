@@ -40,7 +40,7 @@ export const see = (hasText, selector = "main") =>
       assert.fail(`no ${hasText} in ${selector} of:\n${await page.locator("body").innerText()}`);
     });
 
-/** @param {string} name */
+/** @param {string | RegExp} name */
 export const open = (name, within = "body") =>
   page.locator(within).getByRole("link", { name, exact: true }).first().click();
 
