@@ -13,6 +13,7 @@ pub mod deploys;
 pub(crate) mod executors;
 pub mod failover;
 mod http;
+mod incidents;
 pub mod jobs;
 pub mod json;
 pub mod keys;
@@ -125,6 +126,7 @@ impl Loads {
             Arc::new(capacity::Capacity),
             Arc::new(restores::Restores),
             Arc::new(sites::Sites),
+            Arc::new(incidents::Incidents),
             // The hosts that are created after this one has begun have blobs and networks.
             Arc::new(projects::Projects),
             Arc::<failover::Failover>::default(),

@@ -65,10 +65,12 @@ pub enum Extra {
     Peers,
     /// Deploys that fail, hosts that join a backlog, and loads above capacity, on a small cluster of their own.
     Capacity,
+    /// An operator on call, with one incident and a webhook, on a small cluster of its own.
+    Incidents,
 }
 
 /// Each load with the label of its draw, its share of the seeds in thousandths, and the stored plan that always has it.
-const EXTRAS: [(Extra, &str, u64, &str); 16] = [
+const EXTRAS: [(Extra, &str, u64, &str); 17] = [
     (Extra::Services, "services", 200, BACKUPS),
     (Extra::VolumeBackups, "has backups of volumes", 400, BACKUPS),
     (Extra::Vm, "vms", 300, ""),
@@ -85,6 +87,7 @@ const EXTRAS: [(Extra, &str, u64, &str); 16] = [
     (Extra::Projects, "has a project", 60, ""),
     (Extra::Peers, "has peers", 60, ""),
     (Extra::Capacity, "has loads above capacity", 120, ""),
+    (Extra::Incidents, "has an incident", 60, ""),
 ];
 const NEED_SUBMITTERS: [Extra; 5] = [Extra::Services, Extra::Vm, Extra::Jobs, Extra::Workflows, Extra::Output];
 const BACKUPS: &str = "backups-and-restores";

@@ -260,6 +260,7 @@ pub const MARKS: &[&str] = &[
     "an instance read the volume of another",
     "an instance was heard of again",
     "an instance went back to the volume that a restore had replaced",
+    "an operator was told of an incident",
     "an order for a certificate went on after a failure",
     "an overloaded actor refused an ask",
     "an unhealthy instance was restarted",
