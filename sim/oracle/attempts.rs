@@ -60,6 +60,8 @@ struct Inner {
     backups: std::collections::BTreeSet<TaskId>,
     /// The first secret that a program has had on each volume.
     stored_secrets: BTreeMap<String, String>,
+    /// The workflow hosts, by their labels.
+    workflow_hosts: BTreeMap<String, std::sync::Weak<super::workflows::Life>>,
     began: u64,
     cut_short: u64,
     /// The I/O errors that the disks of volumes have returned.
@@ -90,6 +92,17 @@ impl Ledger {
     /// The repositories of backups, and what Cairn has done to them.
     pub(crate) fn repositories(&self) -> super::repositories::Repositories<'_> {
         super::repositories::Repositories { notes: &self.repositories, violations: &self.violations }
+    }
+
+    /// Records the start of a workflow host.
+    pub(crate) fn note_workflow_host(&self, life: &std::sync::Arc<super::workflows::Life>) {
+        self.inner.lock().unwrap().workflow_hosts.insert(life.label.clone(), std::sync::Arc::downgrade(life));
+    }
+
+    /// Whether the workflow host with this label executes as many steps as its limit allows.
+    pub(crate) fn is_workflow_host_full(&self, label: &str) -> bool {
+        let life = self.inner.lock().unwrap().workflow_hosts.get(label).and_then(std::sync::Weak::upgrade);
+        life.is_some_and(|life| life.is_full())
     }
 
     /// The secret that a volume holds. That is `current` if it had none.

@@ -180,6 +180,10 @@ impl Life {
         self.poisoned.notified().await;
     }
 
+    pub(crate) fn is_full(&self) -> bool {
+        self.max_steps.is_some_and(|most| self.executing.load(Ordering::Relaxed) >= most)
+    }
+
     pub fn begin_attempt(&self, run: &str, step: &Step) -> Executing<'_> {
         let (mut seen, executing) = (self.ledger.seen(), self.executing.fetch_add(1, Ordering::Relaxed) + 1);
         if self.max_steps.is_some_and(|most| executing > most) {

@@ -63,6 +63,7 @@ struct Process {
     client: Client,
     rng: RngStream,
     ledger: Arc<Ledger>,
+    attempts: Arc<crate::oracle::attempts::Ledger>,
     chores: Arc<Chores>,
     features: Features,
     is_limited: bool,
@@ -73,6 +74,7 @@ impl Process {
         let max_steps = self.rng.chance(300).then_some(2);
         // Protocol 0 leaves the choice among ready calls to the order of polling.
         let life = self.ledger.life(max_steps, if self.features.is_modern { self.rng.range(0, 3) as usize } else { 0 });
+        self.attempts.note_workflow_host(&life);
         let mut host = Host::new(self.io.clone(), client).labelled(&life.label);
         host = host.grace(Duration::from_millis(*self.rng.pick(&[0, 2_000, 8_000])));
         host = match max_steps {
@@ -290,7 +292,8 @@ impl Workflows {
         let client = Client::new(io.clone(), &run.cluster.endpoints, CLIENT_TIMEOUT);
         let client = if is_limited { client.as_user(USER, USER) } else { client };
         let (ledger, chores) = (self.ledger.clone(), self.chores.clone());
-        (Process { io, client, rng: run.rng(label), ledger, chores, features, is_limited }, node)
+        let attempts = run.cluster.world.ledger.clone();
+        (Process { io, client, rng: run.rng(label), ledger, attempts, chores, features, is_limited }, node)
     }
 }
 

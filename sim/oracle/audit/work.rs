@@ -174,7 +174,11 @@ fn workflows(scene: &Scene<'_>, doubts: &mut Doubts) -> Result<(), Fault> {
             None if run.host > 0 => raise(format!("{name} stays on a host that is gone")),
             // A call waits for its object, and a suspect for a host of its own.
             None if run.invocation.is_none() && run.strikes == 0 => {
-                hosts.iter().filter(serves).for_each(|host| raise(format!("{name} could go to host {}", host.id)));
+                for host in hosts.iter().filter(serves) {
+                    if !scene.truth.ledger.is_workflow_host_full(&host.label) {
+                        raise(format!("{name} could go to host {}", host.id));
+                    }
+                }
             }
             Some(_) | None => {}
         }
