@@ -64,6 +64,10 @@ impl Models {
     ) -> Result<(), Broken> {
         let (Some(kind), refusal) = (&command.kind, refused(reply)) else { return Ok(()) };
         let reply = if refusal.is_none() { reply.kind.as_ref() } else { None };
+        // A member draws a new id for each session, but generated commands use a closed one again.
+        if let Some(reply::Kind::OpenSession(opened)) = reply {
+            self.answered.retain(|(session, _)| *session != opened.session);
+        }
         if let Some(header) = &command.session
             && reply.is_some()
             && !self.answered.insert((header.session, header.seq))
