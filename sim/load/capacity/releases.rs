@@ -29,6 +29,8 @@ const JOB: &str = "shop";
 const ORDERS: &str = "orders";
 const CRASHES_AFTER: Duration = Duration::from_secs(3);
 const MIN_HEALTHY_MS: u64 = 8_000;
+/// Every tenth run outlasts a deploy.
+const LONG_SLEEP: Duration = Duration::from_secs(40);
 
 /// Starts the job's program on the workers.
 pub(super) struct Shop {
@@ -74,7 +76,7 @@ async fn order(run: Run, release: Release) -> Result<(), Stop> {
         Ok::<_, String>(())
     };
     run.step("charge", charge).await?;
-    run.sleep(Duration::from_secs(5)).await
+    run.sleep(if run.id().ends_with('0') { LONG_SLEEP } else { Duration::from_secs(5) }).await
 }
 
 struct Instance {
@@ -238,10 +240,12 @@ pub(super) async fn run(stage: &Stage, shop: &Shop, rng: &mut RngStream) -> Resu
     if let Some(what) = shop.misdeeds.lock().unwrap().first() {
         return Err(format!("a release that was never proven has had {what}").into());
     }
-    let patience = Patience::begin(Duration::from_secs(60));
+    // The servers' clocks differ, so a sleep may run at half speed.
+    let patience = Patience::begin(2 * LONG_SLEEP + Duration::from_secs(50));
     loop {
         let live = live_runs(client).await?;
         let Some(run) = live.first() else { return Ok(()) };
-        patience.pause(&format!("after its deploys, a job's runs do not end: {run:?}")).await?;
+        let problems = client.overview(false).await?.troubles;
+        patience.pause(&format!("after its deploys, a job's runs do not end: {run:?}; {problems:?}")).await?;
     }
 }
