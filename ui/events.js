@@ -1,6 +1,7 @@
 // Events: what was decided, newest first.
 
 import { query } from "./api.js";
+import { pageSize } from "./lists.js";
 import { table } from "./table.js";
 import { field, filter, link, pager, runLink, taskLink, time, timeFields, timeSpan, workerLink } from "./widgets.js";
 
@@ -10,20 +11,13 @@ const LABELS = new Map(Object.entries({ put: "submitted", silent: "unreachable",
 /** @param {Decision} event */
 export const labelOf = ({ kind }) => LABELS.get(kind) ?? kind;
 
-const PAGE = 100;
+const CALL_EVENTS_MAX = 100;
 const AFTER_ALL = String(2n ** 64n - 1n);
 
 /** @type {Page} */
 export async function events(params) {
-  const { job, worker, kind, from = AFTER_ALL } = params;
-  const { events = [] } = await query("list_events", {
-    job,
-    worker,
-    kind,
-    before: from,
-    limit: PAGE,
-    ...timeSpan(params),
-  });
+  const { job, worker, kind } = params;
+  const { events, hasMore } = await load(params);
   const rows = events.map((event) => [
     time(event.at_ms),
     link(labelOf(event), "events", { job, worker, kind: event.kind }),
@@ -43,7 +37,26 @@ export async function events(params) {
       timeFields(params),
     ),
     table(["Time", "Kind", "Job or run", "Task", "Node", "What"], rows.reverse(), "No events."),
-    pager("events", params, events.length === PAGE && events[0].number),
+    pager("events", params, hasMore && events[0].number),
   ];
   return { title: "Events", body };
+}
+
+/**
+ * The events of one page, oldest first.
+ * @param {Params} params
+ */
+async function load(params) {
+  const { job, worker, kind, from = AFTER_ALL } = params;
+  /** @type {Decision[]} */
+  const events = [];
+  let hasMore = true;
+  while (hasMore && events.length < pageSize(params)) {
+    const before = events.at(0)?.number ?? from;
+    const asked = { job, worker, kind, before, limit: CALL_EVENTS_MAX, ...timeSpan(params) };
+    const { events: older = [] } = await query("list_events", asked);
+    events.unshift(...older);
+    hasMore = older.length === CALL_EVENTS_MAX;
+  }
+  return { events, hasMore };
 }

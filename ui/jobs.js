@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { duration, word } from "./format.js";
 import { history } from "./history.js";
 import { awaitsPromotion, jobActions } from "./job-actions.js";
-import { nothing, select } from "./lists.js";
+import { nothing, pageSize, select } from "./lists.js";
 import { alarms, problemsOf } from "./problems.js";
 import { table } from "./table.js";
 import { health, isLive, measureTasks, ports, taskPage, why, workerOf } from "./tasks.js";
@@ -129,10 +129,11 @@ async function jobPage(name, params, overview) {
     const tasks = found.flatMap(({ found }) => found ?? []);
     return { title: name, body: [head, await why(tasks), heading("Runs"), runsTable(runs), timeline], logs: tasks };
   }
-  const list = select({ page: "jobs", params, noun: "instance", size: PAGE }, instances.filter(isLive), (task) => [
-    `${task.spec.name} worker ${workerTitle(workerOf(task) ?? "")}`,
-    health(task),
-  ]);
+  const list = select(
+    { page: "jobs", params, noun: "instance", size: pageSize(params, PAGE) },
+    instances.filter(isLive),
+    (task) => [`${task.spec.name} worker ${workerTitle(workerOf(task) ?? "")}`, health(task)],
+  );
   const { shown } = list;
   await measureTasks(shown);
   const rows = shown.map((task) => [

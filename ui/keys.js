@@ -3,10 +3,10 @@
 import { range } from "./api.js";
 import { h } from "./dom.js";
 import { base64Of, bytesOf, textOf } from "./format.js";
+import { pageSize } from "./lists.js";
 import { table } from "./table.js";
 import { alarm, field, filter, heading, link, pager, row } from "./widgets.js";
 
-const PAGE = 100;
 const VERSIONS = 10;
 
 /** @param {KeyValue} key */
@@ -39,7 +39,7 @@ async function list(params) {
     kvs = [],
     more,
     count = 0,
-  } = await range({ key: from ?? first, range_end, revision, limit: PAGE, keys_only: true });
+  } = await range({ key: from ?? first, range_end, revision, limit: pageSize(params), keys_only: true });
   const rows = kvs.map((kv) => [
     link(textOf(kv.key), "keys", { key: kv.key, from: revision }),
     kv.version,

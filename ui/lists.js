@@ -5,7 +5,11 @@ import { h } from "./dom.js";
 import { counted, natural } from "./format.js";
 import { address, field, form, pager } from "./widgets.js";
 
-export const PAGE = 100;
+/**
+ * How many rows a page has. The browser sorts only what it has loaded, so a sorted page has more.
+ * @param {Params} params
+ */
+export const pageSize = (params, unsorted = 100) => (params.sort ? 1_000 : unsorted);
 
 /**
  * Selects from a list that is loaded whole, in the natural order of its texts. If a column is to be sorted, it has
@@ -16,7 +20,7 @@ export const PAGE = 100;
  * @param {(item: T) => [text: string, state?: string]} describe
  */
 export function select(
-  { page, params, noun, size = params.sort ? Infinity : PAGE, isSorted = false },
+  { page, params, noun, size = params.sort ? Infinity : pageSize(params), isSorted = false },
   items,
   describe,
 ) {
@@ -46,7 +50,8 @@ export function select(
  * @param {Content} [fields] further fields of the search
  */
 export async function browse({ page, params, noun }, table, fields) {
-  const found = await query("browse", { ...table, search: params.search, state: params.state, after: params.from });
+  const { search, state, from } = params;
+  const found = await query("browse", { ...table, search, state, after: from, rows: pageSize(params) });
   const counts = new Map(found.states?.map(({ state = "", count }) => [state, Number(count)]));
   return { ...found, head: head(page, params, noun, counts, fields), foot: pager(page, params, found.next) };
 }

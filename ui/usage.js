@@ -6,6 +6,8 @@ import { h } from "./dom.js";
 import { cpus, size } from "./format.js";
 
 const KEPT_MS = 600_000;
+/** A member reads at most this many workers in one call. */
+const CALL_WORKERS_MAX = 100;
 /** A rate over less time is mostly rounding, and one over more is not current. */
 const [INTERVAL_MIN_MS, INTERVAL_MAX_MS] = [500, 30_000];
 
@@ -15,12 +17,14 @@ const [INTERVAL_MIN_MS, INTERVAL_MAX_MS] = [500, 30_000];
 const series = new Map();
 
 /**
- * Reads the meters of up to 100 workers.
+ * Reads the meters of workers.
  * @param {(string | undefined)[]} workers
  */
 export async function measure(workers) {
   const ids = [...new Set(workers.flatMap((id) => id ?? []))];
-  const { workers: readings = [] } = ids.length > 0 ? await meters(ids) : {};
+  /** @type {WorkerReading[]} */
+  const readings = [];
+  while (ids.length > 0) readings.push(...((await meters(ids.splice(0, CALL_WORKERS_MAX))).workers ?? []));
   const at = Date.now();
   /** @type {Set<string>} */
   const current = new Set();

@@ -12,13 +12,15 @@ import { usageCells, usageCharts } from "./usage.js";
 import { facts, link, row, state, workerLink } from "./widgets.js";
 
 const PAGE = 20;
+/** Each row takes a call. */
+const SORTED_PAGE = 100;
 
 /** @type {Page} */
 export async function vms(params, overview) {
   if (params.name) return vmPage(params.name, overview);
   const all = (await allJobs()).filter(({ spec }) => guestOf(spec));
   const { shown, head, foot } = select(
-    { page: "machines", params, noun: "VM", size: PAGE },
+    { page: "machines", params, noun: "VM", size: params.sort ? SORTED_PAGE : PAGE },
     all,
     ({ job, healthy }) => [job.name, healthy ? "running" : "not running"],
   );

@@ -141,7 +141,9 @@ export const pager = (page, params, next) =>
   row(
     params.from && link("First page", page, { ...params, from: "" }),
     next && link("Next page", page, { ...params, from: next }),
-    params.sort && (params.from || next) && h("span", { class: "muted" }, "Only the rows of this page are sorted."),
+    params.sort &&
+      (params.from || next) &&
+      h("span", { class: "muted" }, "Only this page is sorted. Narrow the search to sort all matches."),
   );
 
 /**

@@ -3,7 +3,7 @@
 import { button } from "./actions.js";
 import { execute, query } from "./api.js";
 import { cpus, size, word } from "./format.js";
-import { PAGE, nothing, select } from "./lists.js";
+import { nothing, pageSize, select } from "./lists.js";
 import { alarms, problemsOf } from "./problems.js";
 import { table } from "./table.js";
 import { taskList } from "./tasks.js";
@@ -23,7 +23,7 @@ export async function workers(params, overview) {
     return workerPage(worker, members.get(worker.id), params, overview);
   }
   const { shown, head, foot } = select(
-    { page: "workers", params, noun: "worker", size: PAGE },
+    { page: "workers", params, noun: "worker", size: pageSize(params) },
     workers.filter(({ id }) => word(members.get(id)?.role) !== "removed"),
     (worker) => [`worker ${worker.id} ${addressOf(worker.id)} ${worker.features?.join(" ") ?? ""}`, statusOf(worker)],
   );

@@ -45,6 +45,8 @@ test("keys come in pages, with their past, as text", async () => {
   await see("from here on");
   assert.equal(await page.locator("tbody tr").count(), 100);
   await open("First page");
+  await button("Sort by Version").click();
+  await page.locator("tbody tr").nth(100).waitFor();
   await open(MARKUP);
   await see(`${MARKUP}\\u{1b}[2J`, "pre");
   await see("first", "pre");
@@ -145,6 +147,9 @@ test("the cluster shows its traffic and why its leader changed, also on a phone"
   await page.setViewportSize({ width: 360, height: 720 });
   assert.notEqual(await background(), light);
   assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 360);
+  await button("Sort by Kind").click();
+  await page.locator("th[aria-sort=ascending]").waitFor();
+  await picture("events-phone");
 });
 
 test("a service gets healthy, writes logs, and moves when its worker is killed", async () => {

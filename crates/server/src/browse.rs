@@ -19,6 +19,8 @@ use cairn_state::{namespace, task, tuple, workflow};
 use crate::query::Query;
 
 const PAGE_ROWS: usize = 100;
+/// For a page that the browser sorts.
+const PAGE_ROWS_MAX: usize = 1_000;
 /// For a listing of all objects, whose rows are short. Each page is a scan.
 const OBJECT_ROWS_MAX: usize = 10_000;
 const SEARCH_BYTES_MAX: usize = 256;
@@ -76,6 +78,9 @@ fn runs(asked: &Browse, workflow: &str, rows: &View, rights: Rights<'_>) -> Resu
             // One failing step is enough to list the run as failing.
             run.pending.retain(|call| call.attempts > 0);
             run.pending.truncate(1);
+            if let Some(invocation) = &mut run.invocation {
+                invocation.stack_trace.clear();
+            }
             let text = [&*name, &run.waits_for, &run.trouble, &run.blocked].join(" ");
             page.offer(&text, workflow::state_name(run.state()), natural::key(&name), run);
         }
@@ -134,7 +139,8 @@ struct Page<'a, T> {
 impl<'a, T> Page<'a, T> {
     fn new(asked: &'a Browse) -> Self {
         let words = asked.search.split_whitespace().map(str::to_lowercase).collect();
-        Self { asked, words, counts: BTreeMap::new(), rows: BTreeMap::new(), most: PAGE_ROWS, has_more: false }
+        let most = (asked.rows as usize).clamp(PAGE_ROWS, PAGE_ROWS_MAX);
+        Self { asked, words, counts: BTreeMap::new(), rows: BTreeMap::new(), most, has_more: false }
     }
 
     fn offer(&mut self, text: &str, state: &'static str, key: Vec<u8>, row: T) {
