@@ -2,11 +2,13 @@
 
 #![allow(clippy::unwrap_used)]
 
+use cairn_control::problems::Findings;
 use cairn_control::problems::history::Recorder;
 use cairn_harness::Cluster;
 use cairn_model::problems::{Impact, Kind, Problem, Subject};
 use cairn_model::proto::v1::command::Kind as Command;
 use cairn_model::proto::v1::{NoteDelivery, SetWebhook};
+use cairn_model::time::ClusterTime;
 use cairn_state::format::NEWEST;
 use cairn_state::problem;
 
@@ -75,4 +77,20 @@ fn a_flood_of_mild_problems_hides_no_outage_and_fills_no_table() {
     }
     cluster.execute(Command::SetWebhook(SetWebhook { url: "https://chat.test/corrected".into() }));
     assert_eq!(next(&cluster), 605);
+}
+
+#[test]
+fn the_webhook_is_told_that_it_misses_mild_problems() {
+    let (mut cluster, mut recorder) = (Cluster::new(NEWEST), Recorder::default());
+    cluster.execute(Command::SetWebhook(SetWebhook { url: "https://chat.test/hook".into() }));
+    for (jobs, last_change) in [(900, "Start unsent"), (0, "End unsent")] {
+        let mut changes = Vec::new();
+        for _ in 0..16 {
+            let (head, rows) = cluster.view();
+            let mut problems = Findings::of_state(&head, &rows, ClusterTime(head.cluster_time_ms)).unwrap().problems;
+            problems.extend((0..jobs).map(|job| finding(job, Impact::WorkFailed)));
+            changes.extend(survey(&mut cluster, &mut recorder, &problems));
+        }
+        assert_eq!(changes.last().unwrap(), last_change);
+    }
 }

@@ -20,7 +20,7 @@ use super::Findings;
 const DEPLOY_WINDOW_MS: u64 = 5 * 60_000;
 /// After so long without a survey, a problem may have ended and begun again.
 const SIGHTING_GAP_MS: u64 = 60_000;
-/// The rest of the recorded problems is kept for outages and for data at risk.
+/// The rest of the recorded problems is kept for outages, for data at risk, and for the notice that this bound is reached.
 const MILD_PROBLEMS_MAX: usize = PROBLEMS_MAX / 5 * 4;
 /// How long a webhook may fail before that is a problem.
 const WEBHOOK_PATIENCE_MS: u64 = 60_000;
@@ -108,7 +108,9 @@ impl Recorder {
             let Some(earlier) = before.get(&id) else { continue };
             let is_news = match open.get(&id) {
                 Some(recorded) => impact.max(*earlier) < *recorded,
-                None if impact <= Impact::DataAtRisk => open.len() < PROBLEMS_MAX,
+                None if impact <= Impact::DataAtRisk || problem.kind == Kind::WebhookFailing => {
+                    open.len() < PROBLEMS_MAX
+                }
                 None => open.len() < MILD_PROBLEMS_MAX,
             };
             if is_news && note.begun.len() < PROBLEM_CHANGES_PAGE_MAX {
@@ -120,7 +122,7 @@ impl Recorder {
     }
 }
 
-/// Adds a problem if the webhook has failed for a while, or has refused its last message.
+/// Adds a problem if the webhook has failed for a while, has refused its last message, or is not told of everything.
 pub(super) fn examine_webhook(
     head: &Head,
     rows: &View,
@@ -128,6 +130,16 @@ pub(super) fn examine_webhook(
     findings: &mut Findings,
 ) -> Result<(), Fault> {
     let log = problem::log(rows)?;
+    // The name of its server may be a secret, too. No grant has an empty namespace.
+    let finding = |name: &str, what: &str| {
+        let cause = format!("The webhook at {} {what}", webhook::origin(&log.url));
+        Problem::new(Kind::WebhookFailing, Subject::Member, name, cause).within(Scope::Namespace(String::new()), "")
+    };
+    if !log.url.is_empty() && problem::open(rows)?.len() >= MILD_PROBLEMS_MAX {
+        let what = format!("gets only outages and data at risk while {MILD_PROBLEMS_MAX} problems are open.");
+        let full = finding("unsent", &what).with_impact(Impact::Degraded, "Nobody is told of further mild problems.");
+        findings.problems.push(full.with_remedy("Stop the jobs that have failed."));
+    }
     if log.failure.is_empty() {
         return Ok(());
     }
@@ -141,9 +153,6 @@ pub(super) fn examine_webhook(
         }
         None => "has refused its last message".into(),
     };
-    let cause = format!("The webhook at {} {what}: {}", webhook::origin(&log.url), log.failure);
-    let problem = Problem::new(Kind::WebhookFailing, Subject::Member, "webhook", cause);
-    // The name of its server may be a secret, too. No grant has an empty namespace.
-    findings.problems.push(problem.within(Scope::Namespace(String::new()), ""));
+    findings.problems.push(finding("webhook", &format!("{what}: {}", log.failure)));
     Ok(())
 }
