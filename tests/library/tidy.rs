@@ -22,7 +22,7 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
 const LAYERS: &[(&str, &[&[&str]])] = &[
     ("sdk/actor", ACTOR_LAYERS),
     ("model", &[&["ids", "time", "limits", "error", "entry", "mark", "natural"], &["io", "proto", "spans"]]),
-    ("state", &[&["storage"], &["schema"], &["command"], &["wording"], &["rows"], &["check"], &["apply"]]),
+    ("state", &[&["storage"], &["schema"], &["command"], &["wording"], &["error"], &["rows"], &["check"], &["apply"]]),
     ("worker", &[&["supervisor"]]),
     ("sdk", &[&["client"]]),
     ("node", &[&["small_file"], &["certificate", "scrapers"], &["remote", "needed_blobs"], &["scrub"], &["api"]]),

@@ -11,6 +11,7 @@
 //! | [`schema`] | the key type and the value type of each kind of row |
 //! | [`command`] | validated commands, and refusals as replies |
 //! | `wording` | the codes of events and refusals, their texts, and the sentences that released formats store |
+//! | [`error`] | the one error type of commands and of their checks |
 //! | `rows` | the queries of each domain, which this crate exports as [`job`], [`task`] and so on |
 //! | [`check`] | the invariants between tables |
 //! | `apply` | the commands of each domain |
@@ -24,6 +25,7 @@ extern crate cairn_model;
 mod apply;
 pub mod check;
 pub mod command;
+pub mod error;
 pub mod machine;
 mod rows;
 pub mod schema;

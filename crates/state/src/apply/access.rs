@@ -1,6 +1,6 @@
 //! Root's command for namespaces and tokens, and the checks of a command that need rows.
 
-use cairn_model::error::{AuthReject, Fault, Reject};
+use cairn_model::error::{AuthReject, Fault};
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::change_access::Change;
 use cairn_model::proto::v1::command::Kind;
@@ -9,39 +9,35 @@ use cairn_model::rules::auth::Principal;
 use cairn_model::rules::kind::traits;
 
 use crate::apply::{Apply, actor, auth, credential, namespace};
+use crate::error::ApplyError;
 use crate::rows;
 use crate::rows::namespace::permit::Deployer;
 
 /// Whether a caller may have a command applied.
-pub(crate) fn admit(apply: &Apply<'_>, user: &str, kind: &Kind) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn admit(apply: &Apply<'_>, user: &str, kind: &Kind) -> Result<(), ApplyError> {
     match Principal::of(user) {
         Some(Principal::Worker { id, .. }) if rows::credential::allows_worker(&apply.rows, id, kind)? => {
-            return Ok(Ok(()));
+            return Ok(());
         }
-        Some(_) if traits(kind).sender.is_member() => return Ok(Err(AuthReject::Denied.into())),
-        None if traits(kind).sender.is_member() => return Ok(Ok(())),
+        Some(_) if traits(kind).sender.is_member() => return Err(AuthReject::Denied.into()),
+        None if traits(kind).sender.is_member() => return Ok(()),
         Some(_) | None => {}
     }
-    match auth::check(apply, user, kind).and_then(|()| apply.auth.rights(user)) {
-        Ok(rights) if rights.all().is_err() && actor::is_bypassed(apply, kind)? => Ok(Err(AuthReject::Denied.into())),
-        Ok(rights) => Deployer { rows: &apply.rows, auth: &apply.auth, rights, head: &apply.head }.check(kind),
-        Err(reject) => Ok(Err(reject.into())),
+    auth::check(apply, user, kind)?;
+    let rights = apply.auth.rights(user)?;
+    if rights.all().is_err() && actor::is_bypassed(apply, kind)? {
+        return Err(AuthReject::Denied.into());
     }
+    Deployer { rows: &apply.rows, auth: &apply.auth, rights, head: &apply.head }.check(kind)
 }
 
-pub(crate) fn change(
-    apply: &mut Apply<'_>,
-    request: &ChangeAccess,
-) -> Result<Result<ChangeAccessReply, Reject>, Fault> {
+pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeAccess) -> Result<ChangeAccessReply, ApplyError> {
     let Some(change) = &request.change else {
-        return Err(Fault::new(
-            "the log holds a change of access that this version does not know; upgrade this member",
-        ));
+        return Err(Fault::new("the log holds an unknown change of access; upgrade this member").into());
     };
-    let done = match change {
+    match change {
         Change::CreateToken(create) => {
-            let reply = |token| ChangeAccessReply { token: Some(token), secret: String::new() };
-            return Ok(credential::create(apply, create)?.map(reply));
+            return Ok(ChangeAccessReply { token: Some(credential::create(apply, create)?), secret: String::new() });
         }
         Change::CreateNamespace(row) => namespace::create(apply, row)?,
         Change::UpdateNamespace(row) => namespace::update(apply, row)?,
@@ -50,6 +46,6 @@ pub(crate) fn change(
         Change::Revoke(grant) => namespace::grant(apply, grant, false)?,
         Change::RevokeToken(id) => credential::revoke(apply, *id)?,
         Change::RevokeWorker(id) => credential::revoke_worker(apply, NodeId(*id))?,
-    };
-    Ok(done.map(|()| ChangeAccessReply::default()))
+    }
+    Ok(ChangeAccessReply::default())
 }

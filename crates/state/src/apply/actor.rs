@@ -22,11 +22,16 @@ use cairn_model::rules::kv::{NoAnswer, prefix_end};
 
 use crate::apply::service::gate;
 use crate::apply::{Apply, kv, lease, service};
+use crate::error::{ApplyError, ignore_refusal};
 use crate::rows;
 use crate::rows::actor::{find_node, get, nodes, own_node, proof};
 use crate::wording::frozen;
 
-pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeActors, user: &str) -> Result<ChangeActorsReply, NoAnswer> {
+pub(crate) fn change(
+    apply: &mut Apply<'_>,
+    request: &ChangeActors,
+    user: &str,
+) -> Result<ChangeActorsReply, ApplyError> {
     check(request)?;
     let auth = apply.auth.clone();
     let rights = auth.rights(user)?;
@@ -50,7 +55,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeActors, user: &str) 
     let mut reply = ChangeActorsReply { incarnation: node.incarnation, ..Default::default() };
     match change {
         Change::Renew(_) => renew(apply, &node)?,
-        Change::Remove(_) => drop(lease::revoke(apply, &LeaseRevokeRequest { id: node.lease.0 })??),
+        Change::Remove(_) => drop(lease::revoke(apply, &LeaseRevokeRequest { id: node.lease.0 })?),
         Change::Claims(all) => {
             reply.claims = all.claims.iter().map(|it| claim(apply, &node, it, rights)).collect::<Result<_, _>>()?;
         }
@@ -65,7 +70,7 @@ fn put_node(
     request: &ChangeActors,
     put: &PutActorNode,
     (user, rights): (&str, Rights<'_>),
-) -> Result<ChangeActorsReply, NoAnswer> {
+) -> Result<ChangeActorsReply, ApplyError> {
     rights.read(DIRECTORY.as_bytes(), &prefix_end(DIRECTORY.as_bytes()))?;
     for states in put.kinds.iter().map(|kind| format!("{STATES}{kind}/").into_bytes()) {
         rights.read(&states, &prefix_end(&states)).and(rights.write(&states, &prefix_end(&states)))?;
@@ -100,7 +105,7 @@ fn put_node(
         }
         None => {
             let id = i64::from_str_radix(&record.proof[..15], 16).expect("a proof is hexadecimal") | 1;
-            lease::grant(apply, &LeaseGrantRequest { id, ttl: ttl_s.cast_signed() })??.id
+            lease::grant(apply, &LeaseGrantRequest { id, ttl: ttl_s.cast_signed() })?.id
         }
     };
     let key = format!("{NODES}{}", request.node);
@@ -112,13 +117,13 @@ fn put_node(
     Ok(ChangeActorsReply { incarnation, ..Default::default() })
 }
 
-fn write_record(apply: &mut Apply<'_>, node: &str, record: &Record, lease: LeaseId) -> Result<(), NoAnswer> {
+fn write_record(apply: &mut Apply<'_>, node: &str, record: &Record, lease: LeaseId) -> Result<(), ApplyError> {
     let value = serde_json::to_string(record).expect("strings become JSON");
     kv::set_leased(apply, &format!("{NODES}{node}"), Some((value, lease)))
 }
 
 /// Renews a node's lease, and notes whether it is a standby.
-fn renew(apply: &mut Apply<'_>, node: &NodeEntry) -> Result<(), NoAnswer> {
+fn renew(apply: &mut Apply<'_>, node: &NodeEntry) -> Result<(), ApplyError> {
     lease::renew(apply, node.lease)?;
     let Some(task) = node.record.task.filter(|_| apply.has(format::VERSION_GATE)) else { return Ok(()) };
     let is_standby = gate::review(apply, task)?;
@@ -127,7 +132,7 @@ fn renew(apply: &mut Apply<'_>, node: &NodeEntry) -> Result<(), NoAnswer> {
     }
     match write_record(apply, &node.name, &Record { is_standby, ..node.record.clone() }, node.lease) {
         // A full store must not cost the node its lease.
-        Err(NoAnswer::Rejected(_)) => Ok(()),
+        Err(ApplyError::Refused(_)) => Ok(()),
         written => written,
     }
 }
@@ -138,7 +143,7 @@ fn claim(
     node: &NodeEntry,
     claim: &ActorClaim,
     rights: Rights<'_>,
-) -> Result<ClaimOutcome, NoAnswer> {
+) -> Result<ClaimOutcome, ApplyError> {
     let name = &claim.name;
     let actor = format!("{}@{}", claim.actor, node.name);
     let (key, value, permission) = match claim.kind() {
@@ -182,7 +187,7 @@ fn claim(
 
 /// Ends the node's reservation of what it claims, so that others can take over at once if the actor fails to start.
 /// Returns the node that has the reservation, if that is another.
-fn use_reservation(apply: &mut Apply<'_>, node: &NodeEntry, claim: &ActorClaim) -> Result<Option<String>, NoAnswer> {
+fn use_reservation(apply: &mut Apply<'_>, node: &NodeEntry, claim: &ActorClaim) -> Result<Option<String>, ApplyError> {
     if !apply.has(format::ACTOR_TRIALS) || !matches!(claim.kind(), ClaimKind::Name | ClaimKind::Activation) {
         return Ok(None);
     }
@@ -202,7 +207,7 @@ fn holder_of(row: &KeyValue) -> String {
 /// Removes all nodes with their leases.
 pub(crate) fn remove_all(apply: &mut Apply<'_>) -> Result<(), Fault> {
     for node in NoAnswer::in_apply(nodes(&kv::current(apply)))?.unwrap_or_default() {
-        drop(lease::revoke(apply, &LeaseRevokeRequest { id: node.lease.0 })?);
+        ignore_refusal(lease::revoke(apply, &LeaseRevokeRequest { id: node.lease.0 }))?;
     }
     Ok(())
 }

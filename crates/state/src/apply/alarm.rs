@@ -4,7 +4,7 @@
 //!   (the leader's keys exceed the quota) ──► NOSPACE: writes that add data are refused ──(disarmed)──► normal
 //! ```
 
-use cairn_model::error::{Fault, KvReject, Reject};
+use cairn_model::error::{KvReject, Reject};
 use cairn_model::ids::NodeId;
 use cairn_model::proto::etcdserverpb::alarm_request::AlarmAction;
 use cairn_model::proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
@@ -13,6 +13,7 @@ use cairn_model::proto::v1::command::Kind;
 use cairn_model::rules::kind::{Corrupt, Growth, traits};
 
 use crate::apply::Apply;
+use crate::error::ApplyError;
 use crate::rows::alarm::all;
 use crate::rows::kv::header;
 use crate::rows::member;
@@ -20,7 +21,7 @@ use crate::schema::{ALARMS, AlarmKey};
 use crate::wording::frozen;
 
 /// Lists, raises or disarms alarms. Returns the alarms that were listed, raised or disarmed.
-pub(crate) fn change(apply: &mut Apply<'_>, request: &AlarmRequest) -> Result<Result<AlarmResponse, Reject>, Fault> {
+pub(crate) fn change(apply: &mut Apply<'_>, request: &AlarmRequest) -> Result<AlarmResponse, ApplyError> {
     let alarm = AlarmMember { member_id: request.member_id, alarm: request.alarm };
     let kind = alarm.alarm();
     let member = NodeId(alarm.member_id);
@@ -28,7 +29,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, request: &AlarmRequest) -> Result<Re
     let alarms = match request.action() {
         AlarmAction::Get => all(&apply.rows, request)?,
         AlarmAction::Activate if !member::is_live(&apply.rows, member)? => {
-            return Ok(Err(Reject::NotFound(frozen::noun::member(member))));
+            return Err(Reject::NotFound(frozen::noun::member(member)).into());
         }
         AlarmAction::Activate => {
             if !ALARMS.contains(&apply.rows, key)? {
@@ -46,7 +47,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, request: &AlarmRequest) -> Result<Re
             }
         }
     };
-    Ok(Ok(AlarmResponse { header: header(apply.head.revision), alarms }))
+    Ok(AlarmResponse { header: header(apply.head.revision), alarms })
 }
 
 fn count(head: &mut v1::Head, kind: AlarmType) -> &mut u64 {

@@ -7,12 +7,12 @@ use cairn_model::proto::authpb::Permission;
 use cairn_model::proto::v1::change_auth::Change;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{ChangeAuth, ChangeAuthReply, NamespaceGrant, RoleRow, UserRow};
-use cairn_model::rules::auth::change::invalid;
 use cairn_model::rules::auth::{BUILT_IN, ROOT};
 use cairn_model::rules::format;
 use cairn_model::wire::Wire as _;
 
 use crate::apply::{Apply, credential};
+use crate::error::{ApplyError, conflict, invalid};
 use crate::rows::auth::Auth;
 use crate::schema::{ROLES, USERS};
 use crate::wording::frozen;
@@ -28,15 +28,15 @@ pub(crate) fn check(apply: &Apply<'_>, user: &str, kind: &Kind) -> Result<(), Au
 }
 
 /// Changes users or roles, or enables or disables authentication.
-pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeAuth) -> Result<Result<ChangeAuthReply, Reject>, Fault> {
+pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeAuth) -> Result<ChangeAuthReply, ApplyError> {
     let auth = apply.auth.clone();
     let Some(what) = &change.change else {
-        return Err(Fault::new("the log holds a change of users that this version does not know; upgrade this member"));
+        return Err(Fault::new("the log holds an unknown change of users; upgrade this member").into());
     };
     let done = match what {
         Change::Enable(_) => {
             if auth.is_enabled() {
-                return Ok(Ok(reply(apply)));
+                return Ok(reply(apply));
             }
             match auth.user(ROOT) {
                 None => Err(AuthReject::RootUserMissing.into()),
@@ -56,7 +56,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeAuth) -> Result<Resul
         }
         Change::Disable(_) => {
             if !auth.is_enabled() {
-                return Ok(Ok(reply(apply)));
+                return Ok(reply(apply));
             }
             (apply.head.auth_enabled, apply.head.auth_key) = Default::default();
             Ok(())
@@ -80,7 +80,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeAuth) -> Result<Resul
         Change::ChangePassword(change) => with_user(apply, &auth, &change.name, |row| {
             (row.password, row.since) = (change.hashed_password.clone(), auth.revision() + 1);
             Ok(())
-        })?,
+        }),
         Change::GrantRole(grant) if !can_be_granted(apply, &grant.role) => match auth.user(&grant.user) {
             Some(_) => Err(AuthReject::RoleNotFound.into()),
             None => Err(AuthReject::UserNotFound.into()),
@@ -95,7 +95,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeAuth) -> Result<Resul
                     row.roles.insert(place, grant.role.clone());
                     Ok(())
                 }
-            })?
+            })
         }
         Change::RevokeRole(revoke) if auth.is_enabled() && revoke.name == ROOT && revoke.role == ROOT => {
             Err(AuthReject::RootNeeded.into())
@@ -107,7 +107,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeAuth) -> Result<Resul
                     Ok(())
                 }
                 Err(_) => Err(AuthReject::RoleNotGranted.into()),
-            })?
+            })
         }
         Change::AddRole(add) if auth.role(&add.name).is_some() => Err(AuthReject::RoleExists.into()),
         Change::AddRole(_) if auth.roles.len() >= ROLES_MAX => limit("roles", ROLES_MAX),
@@ -143,18 +143,16 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeAuth) -> Result<Resul
                 0..=PERMISSIONS_BYTES_MAX => Ok(()),
                 _ => limit(frozen::limit::PERMISSION_BYTES, PERMISSIONS_BYTES_MAX),
             }
-        })?,
+        }),
         Change::RevokePermission(revoke) => with_role(apply, &auth, &revoke.role, |row| {
             let before = row.permissions.len();
             row.permissions.retain(|other| (&other.key, &other.range_end) != (&revoke.key, &revoke.range_end));
             if row.permissions.len() < before { Ok(()) } else { Err(AuthReject::PermissionNotGranted.into()) }
-        })?,
+        }),
     };
-    if let Err(reject) = done {
-        return Ok(Err(reject));
-    }
+    done?;
     reload(apply)?;
-    Ok(Ok(reply(apply)))
+    Ok(reply(apply))
 }
 
 fn can_be_granted(apply: &Apply<'_>, role: &str) -> bool {
@@ -173,13 +171,13 @@ pub(crate) fn change_grants(
     apply: &mut Apply<'_>,
     NamespaceGrant { namespace, role, permissions }: &NamespaceGrant,
     adds: bool,
-) -> Result<Result<(), Reject>, Fault> {
+) -> Result<(), ApplyError> {
     let mut row = match apply.auth.role(role) {
         _ if BUILT_IN.contains(&&**role) => {
-            return Ok(invalid("role", frozen::access::role_is_built_in(role)));
+            return invalid("role", frozen::access::role_is_built_in(role));
         }
         Some(row) => row.clone(),
-        None => return Ok(Err(Reject::NotFound(frozen::noun::role(role)))),
+        None => return Err(Reject::NotFound(frozen::noun::role(role)).into()),
     };
     let at = row.namespaces.binary_search_by(|grant| grant.namespace.cmp(namespace)).unwrap_or_else(|at| {
         row.namespaces.insert(at, NamespaceGrant { namespace: namespace.clone(), ..NamespaceGrant::default() });
@@ -188,7 +186,7 @@ pub(crate) fn change_grants(
     let held = &mut row.namespaces[at].permissions;
     if !adds && !permissions.iter().any(|permission| held.contains(permission)) {
         let text = frozen::access::permission_not_granted(role, namespace);
-        return Ok(Err(Reject::Conflict(text)));
+        return conflict(text);
     }
     held.retain(|permission| !permissions.contains(permission));
     if adds {
@@ -198,7 +196,7 @@ pub(crate) fn change_grants(
     held.dedup();
     row.namespaces.retain(|grant| !grant.permissions.is_empty());
     put_role(apply, role, &row)?;
-    reload(apply).map(Ok)
+    Ok(reload(apply)?)
 }
 
 /// Takes a deleted namespace out of all roles, so that a later one of its name starts without permissions.
@@ -217,8 +215,8 @@ fn reply(apply: &Apply<'_>) -> ChangeAuthReply {
     ChangeAuthReply { revision: apply.head.revision }
 }
 
-fn limit(what: &str, limit: usize) -> Result<(), Reject> {
-    Err(Reject::LimitReached { what: what.into(), limit: limit as u64 })
+fn limit(what: &str, limit: usize) -> Result<(), ApplyError> {
+    Err(Reject::LimitReached { what: what.into(), limit: limit as u64 }.into())
 }
 
 fn put_user(apply: &mut Apply<'_>, name: &str, row: &UserRow) -> Result<(), Fault> {
@@ -234,13 +232,11 @@ fn with_user(
     apply: &mut Apply<'_>,
     auth: &Auth,
     name: &str,
-    change: impl FnOnce(&mut UserRow) -> Result<(), Reject>,
-) -> Result<Result<(), Reject>, Fault> {
-    let Some(mut row) = auth.user(name).cloned() else { return Ok(Err(AuthReject::UserNotFound.into())) };
-    match change(&mut row) {
-        Ok(()) => put_user(apply, name, &row).map(Ok),
-        Err(reject) => Ok(Err(reject)),
-    }
+    change: impl FnOnce(&mut UserRow) -> Result<(), ApplyError>,
+) -> Result<(), ApplyError> {
+    let Some(mut row) = auth.user(name).cloned() else { return Err(AuthReject::UserNotFound.into()) };
+    change(&mut row)?;
+    Ok(put_user(apply, name, &row)?)
 }
 
 /// Applies `change` to a role's row. Rejects if the role does not exist or `change` fails.
@@ -248,11 +244,9 @@ fn with_role(
     apply: &mut Apply<'_>,
     auth: &Auth,
     name: &str,
-    change: impl FnOnce(&mut RoleRow) -> Result<(), Reject>,
-) -> Result<Result<(), Reject>, Fault> {
-    let Some(mut row) = auth.role(name).cloned() else { return Ok(Err(AuthReject::RoleNotFound.into())) };
-    match change(&mut row) {
-        Ok(()) => put_role(apply, name, &row).map(Ok),
-        Err(reject) => Ok(Err(reject)),
-    }
+    change: impl FnOnce(&mut RoleRow) -> Result<(), ApplyError>,
+) -> Result<(), ApplyError> {
+    let Some(mut row) = auth.role(name).cloned() else { return Err(AuthReject::RoleNotFound.into()) };
+    change(&mut row)?;
+    Ok(put_role(apply, name, &row)?)
 }

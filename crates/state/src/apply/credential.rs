@@ -6,6 +6,7 @@ use cairn_model::limits::TOKENS_MAX;
 use cairn_model::proto::v1::{CreateToken, Member, SetCredentialKey, TokenRow};
 
 use crate::apply::{Apply, actor};
+use crate::error::{ApplyError, conflict};
 use crate::rows::credential::{find, has_expired};
 use crate::rows::feed::Change;
 use crate::rows::{calendar, member};
@@ -31,31 +32,32 @@ fn remove_where(apply: &mut Apply<'_>, is_meant: impl Fn(&TokenRow) -> bool) -> 
     Ok(left.len())
 }
 
-pub(crate) fn create(apply: &mut Apply<'_>, create: &CreateToken) -> Result<Result<TokenRow, Reject>, Fault> {
+pub(crate) fn create(apply: &mut Apply<'_>, create: &CreateToken) -> Result<TokenRow, ApplyError> {
     let CreateToken { name, role, ttl_ms, certifies } = create.clone();
     let now = match calendar::now(&apply.head) {
         Some(now) if !apply.head.credential_key.is_empty() => now,
-        _ => return Ok(Err(Reject::Conflict(frozen::access::NO_SIGNING_KEY.into()))),
+        _ => return conflict(frozen::access::NO_SIGNING_KEY),
     };
     if !role.is_empty() && !apply.auth.has_role(&role) {
-        return Ok(Err(Reject::NotFound(frozen::noun::role(&role))));
+        return Err(Reject::NotFound(frozen::noun::role(&role)).into());
     }
     if remove_where(apply, |row| has_expired(row, now))? >= TOKENS_MAX {
-        return Ok(Err(Reject::LimitReached { what: "tokens".into(), limit: TOKENS_MAX as u64 }));
+        return Err(Reject::LimitReached { what: "tokens".into(), limit: TOKENS_MAX as u64 }.into());
     }
     apply.head.tokens_created += 1;
     let expires_ms = if ttl_ms == 0 { 0 } else { now.0 + ttl_ms };
     let row = TokenRow { id: apply.head.tokens_created, name, role, created_ms: now.0, expires_ms, certifies };
     TOKENS.put(&mut apply.rows, row.id, &row)?;
-    Ok(Ok(row))
+    Ok(row)
 }
 
-pub(crate) fn revoke(apply: &mut Apply<'_>, id: u64) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn revoke(apply: &mut Apply<'_>, id: u64) -> Result<(), ApplyError> {
     let now = calendar::now(&apply.head).unwrap_or_default();
-    match find(&apply.rows, id)?.filter(|row| !has_expired(row, now)) {
-        Some(_) => TOKENS.remove(&mut apply.rows, id).map(|_| Ok(())),
-        None => Ok(Err(Reject::NotFound(frozen::noun::valid_token(id)))),
+    if find(&apply.rows, id)?.is_none_or(|row| has_expired(&row, now)) {
+        return Err(Reject::NotFound(frozen::noun::valid_token(id)).into());
     }
+    TOKENS.remove(&mut apply.rows, id)?;
+    Ok(())
 }
 
 /// Revokes the tokens of a deleted role, which a later role of its name must not revive.
@@ -63,13 +65,13 @@ pub(crate) fn revoke_role(apply: &mut Apply<'_>, role: &str) -> Result<(), Fault
     remove_where(apply, |row| row.role == role).map(drop)
 }
 
-pub(crate) fn revoke_worker(apply: &mut Apply<'_>, id: NodeId) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn revoke_worker(apply: &mut Apply<'_>, id: NodeId) -> Result<(), ApplyError> {
     match member::find(&apply.rows, id)? {
-        None => Ok(Err(Reject::NotFound(frozen::noun::worker(id)))),
-        Some(Member { credential: 0, .. }) => Ok(Err(Reject::Conflict(frozen::access::no_own_credential(id)))),
+        None => Err(Reject::NotFound(frozen::noun::worker(id)).into()),
+        Some(Member { credential: 0, .. }) => conflict(frozen::access::no_own_credential(id)),
         Some(member) => {
             apply.changes.push(Change::Orders(id));
-            REVOKED.put(&mut apply.rows, id, &member.credential).map(Ok)
+            Ok(REVOKED.put(&mut apply.rows, id, &member.credential)?)
         }
     }
 }

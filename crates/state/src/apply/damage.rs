@@ -8,7 +8,7 @@
 //! Code that meets a broken invariant reports it to `Found`, and continues without the rows concerned. Nothing is
 //! undone. A failed disk, a row that does not decode, and a fault in keys, members or users still stop the member.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::limits::DAMAGED_MAX;
 use cairn_model::proto::v1::Damage;
 use cairn_model::proto::v1::command::Kind;
@@ -16,6 +16,7 @@ use cairn_model::rules::damage::Subject;
 use cairn_model::rules::format;
 
 use crate::apply::Apply;
+use crate::error::ApplyError;
 use crate::rows::damage::{find, of_job, reject};
 use crate::rows::job;
 use crate::schema::{DAMAGE, JOB_VERSIONS};
@@ -40,9 +41,9 @@ pub(crate) fn record(apply: &mut Apply<'_>) -> Result<(), Fault> {
 }
 
 /// Refuses a command that would build on a damaged subject. Stopping a job or a task stays possible.
-pub(crate) fn refusal(apply: &mut Apply<'_>, kind: &Kind) -> Result<Option<Reject>, Fault> {
+pub(crate) fn admit(apply: &mut Apply<'_>, kind: &Kind) -> Result<(), ApplyError> {
     let subject = match kind {
-        _ if !apply.has(format::CONTAINMENT) => return Ok(None),
+        _ if !apply.has(format::CONTAINMENT) => return Ok(()),
         Kind::PutJob(it) if let Some(spec) = &it.spec => Subject::Job(spec.name.clone()),
         Kind::ControlJob(it) => Subject::Job(it.name.clone()),
         Kind::StartJobRun(it) => Subject::Job(it.name.clone()),
@@ -52,7 +53,7 @@ pub(crate) fn refusal(apply: &mut Apply<'_>, kind: &Kind) -> Result<Option<Rejec
         Kind::RunBackup(it) => Subject::Job(cairn_model::rules::backup::job_of(&it.owner).into()),
         Kind::MaintainRepository(it) => Subject::Job(cairn_model::rules::backup::job_of(&it.owner).into()),
         Kind::ChangeRun(it) => Subject::Run(it.workflow.clone(), it.id.clone()),
-        _ => return Ok(None),
+        _ => return Ok(()),
     };
     let why = match &subject {
         Subject::Job(name) if let Some(job) = job::find(&apply.rows, name)? => of_job(&apply.head, &apply.rows, &job)?,
@@ -61,7 +62,7 @@ pub(crate) fn refusal(apply: &mut Apply<'_>, kind: &Kind) -> Result<Option<Rejec
         }
         _ => find(&apply.head, &apply.rows, &subject)?,
     };
-    let Some(why) = why else { return Ok(None) };
+    let Some(why) = why else { return Ok(()) };
     apply.found.report(subject.clone(), &why);
-    Ok(Some(reject(&subject, &why)))
+    Err(reject(&subject, &why).into())
 }

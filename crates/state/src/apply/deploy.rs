@@ -19,24 +19,23 @@ use cairn_model::rules::{format, namespace};
 use cairn_model::time::ClusterTime;
 
 use crate::apply::{Apply, save};
+use crate::error::ApplyError;
 use crate::rows::{self, calendar};
 use crate::schema::{DEPLOY_COUNTS, DeployKey, ENDED_DEPLOYS, OPEN_DEPLOYS};
-use crate::wording::{Refusal, RefusalDetail};
+use crate::wording::RefusalDetail;
 
-pub(crate) fn change<'a>(
+pub(crate) fn change(
     apply: &mut Apply<'_>,
     user: &str,
-    request: &'a ChangeDeploy,
-) -> Result<Result<ChangeDeployReply, Refusal<'a>>, Fault> {
+    request: &ChangeDeploy,
+) -> Result<ChangeDeployReply, ApplyError> {
     let id = match &request.change {
-        Some(Change::Begin(request)) => {
-            return begin(apply, user, request).map(|deploy| Ok(ChangeDeployReply { deploy: Some(deploy) }));
-        }
+        Some(Change::Begin(request)) => return Ok(ChangeDeployReply { deploy: Some(begin(apply, user, request)?) }),
         Some(Change::Proceed(id) | Change::End(EndDeploy { id, .. }) | Change::Needs(JobNeeds { id, .. })) => id,
         None => "",
     };
     let (Ok((namespace, number)), Some(mut deploy)) = (parse_id(id), rows::deploy::find(&apply.rows, id)?) else {
-        return Ok(Err(RefusalDetail::DeployNotFound { deploy: id }.into()));
+        return Err(RefusalDetail::DeployNotFound { deploy: id }.into());
     };
     let key = DeployKey { namespace, number };
     match &request.change {
@@ -52,7 +51,7 @@ pub(crate) fn change<'a>(
         }
         Some(Change::Begin(_) | Change::Proceed(_) | Change::Needs(_)) | None => {}
     }
-    Ok(Ok(ChangeDeployReply { deploy: Some(deploy) }))
+    Ok(ChangeDeployReply { deploy: Some(deploy) })
 }
 
 fn begin(apply: &mut Apply<'_>, user: &str, request: &BeginDeploy) -> Result<Deploy, Fault> {
@@ -123,16 +122,16 @@ fn finish(
 }
 
 /// Refuses a change of a job or a project that belongs to a deploy which is not running.
-pub(crate) fn refusal<'a>(apply: &Apply<'_>, kind: &'a Kind) -> Result<Option<Refusal<'a>>, Fault> {
+pub(crate) fn admit(apply: &Apply<'_>, kind: &Kind) -> Result<(), ApplyError> {
     let id = match kind {
         Kind::PutJob(put) if !put.deploy.is_empty() => &put.deploy,
         Kind::StopJob(stop) if !stop.deploy.is_empty() => &stop.deploy,
         Kind::RevertJob(revert) if !revert.deploy.is_empty() => &revert.deploy,
         Kind::PutProject(put) if !put.deploy.is_empty() => &put.deploy,
-        _ => return Ok(None),
+        _ => return Ok(()),
     };
     let is_running = rows::deploy::find(&apply.rows, id)?.is_some_and(|it| it.state() == DeployState::Running);
-    Ok((!is_running).then(|| RefusalDetail::DeployNotRunning { deploy: id }.into()))
+    if is_running { Ok(()) } else { Err(RefusalDetail::DeployNotRunning { deploy: id }.into()) }
 }
 
 pub(crate) fn on_namespace_deleted(apply: &mut Apply<'_>, namespace: &str) -> Result<(), Fault> {

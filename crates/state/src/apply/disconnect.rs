@@ -21,6 +21,7 @@ use cairn_model::proto::v1::{DeclareDead, DeclareDeadReply, Exit, Head, MemberRo
 use cairn_model::rules::format;
 
 use crate::apply::{Apply, event, save, task};
+use crate::error::ApplyError;
 use crate::rows::{self, member, service, worker};
 use crate::schema::TASKS;
 use crate::storage::Rows;
@@ -77,22 +78,19 @@ fn lost(worker: NodeId) -> Exit {
 }
 
 /// Ends the attempts that are held on a worker. If it returns all the same, it finds them unassigned, and stops them.
-pub(crate) fn declare_dead(
-    apply: &mut Apply<'_>,
-    request: &DeclareDead,
-) -> Result<Result<DeclareDeadReply, RefusalDetail<'static>>, Fault> {
+pub(crate) fn declare_dead(apply: &mut Apply<'_>, request: &DeclareDead) -> Result<DeclareDeadReply, ApplyError> {
     let id = NodeId(request.worker);
     let Some(row) = worker::find(&apply.rows, id)? else {
-        return Ok(Err(RefusalDetail::WorkerNotFound { worker: id.0 }));
+        return Err(RefusalDetail::WorkerNotFound { worker: id.0 }.into());
     };
     if !request.uuid.is_empty() {
         // A copy of a data directory has the uuid too, so the worker must also have been removed.
         let former = member::find(&apply.rows, id)?;
         if !former.is_some_and(|it| it.uuid == request.uuid && it.role() == MemberRole::Removed) {
-            return Ok(Err(RefusalDetail::WorkerNotFound { worker: id.0 }));
+            return Err(RefusalDetail::WorkerNotFound { worker: id.0 }.into());
         }
     } else if row.status() != WorkerStatus::Offline {
-        return Ok(Err(RefusalDetail::WorkerHasLease { worker: id.0 }));
+        return Err(RefusalDetail::WorkerHasLease { worker: id.0 }.into());
     }
     let mut ended = 0;
     for task in rows::task::ids_of_worker(&apply.rows, id)? {
@@ -106,7 +104,7 @@ pub(crate) fn declare_dead(
         let worker = event::worker_title(apply, id)?;
         event::note_node(apply, id.0, EventDetail::WorkerDeclaredDead { worker, attempts: ended })?;
     }
-    Ok(Ok(DeclareDeadReply { ended }))
+    Ok(DeclareDeadReply { ended })
 }
 
 /// The worker has a lease again.

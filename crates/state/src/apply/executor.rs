@@ -21,15 +21,16 @@ use cairn_model::rules::format;
 use cairn_model::rules::kv::NoAnswer;
 
 use crate::apply::{Apply, access, damage, workflow};
+use crate::error::ApplyError;
 use crate::rows::executor::{enabled_version, event_bytes, find, path};
 use crate::rows::{calendar, member};
 use crate::schema::{EXECUTOR_EVENTS, EXECUTOR_ROWS, ExecutorEventKey};
 use crate::wording::frozen;
 
-pub(crate) fn enable(apply: &mut Apply<'_>, enable: &EnableExecutor) -> Result<Result<ExecutorRow, Reject>, Fault> {
+pub(crate) fn enable(apply: &mut Apply<'_>, enable: &EnableExecutor) -> Result<ExecutorRow, ApplyError> {
     let EnableExecutor { name, version, members } = enable;
     if !member::are_the_servers(&apply.rows, members)? || enabled_version(&apply.head, name) >= *version {
-        return Ok(Err(refusal(name, frozen::store::EXECUTOR_OUTDATED)));
+        return Err(refusal(name, frozen::store::EXECUTOR_OUTDATED).into());
     }
     let row = match find(&apply.head, name) {
         Some(row) => ExecutorRow { version: *version, upgraded_at: apply.head.applied_index + 1, ..row.clone() },
@@ -39,7 +40,7 @@ pub(crate) fn enable(apply: &mut Apply<'_>, enable: &EnableExecutor) -> Result<R
     store(&mut apply.head, row.clone());
     apply.executors.check_state(&apply.head)?;
     assert!(apply.head.executors.len() <= EXECUTORS_MAX, "a member registers no more");
-    Ok(Ok(row))
+    Ok(row)
 }
 
 fn store(head: &mut Head, row: ExecutorRow) {
@@ -50,7 +51,7 @@ fn store(head: &mut Head, row: ExecutorRow) {
 }
 
 /// Applies a command. Its writes, events and runs reach the state together, and only if it succeeds.
-pub(crate) fn run(apply: &mut Apply<'_>, request: &ExecutorRequest, user: &str) -> Result<ExecutorReply, NoAnswer> {
+pub(crate) fn run(apply: &mut Apply<'_>, request: &ExecutorRequest, user: &str) -> Result<ExecutorReply, ApplyError> {
     check(request)?;
     apply.auth.rights(user)?.write(&path(&request.name), b"")?;
     let (executor, row) = apply.executors.resolve(&apply.head, request)?;
@@ -95,21 +96,20 @@ fn adds_bytes(changes: &Changes, rows_before: u64) -> bool {
 }
 
 /// Starts all runs of a command, or none. Each passes the checks of a start by the command's caller.
-fn start_runs(apply: &mut Apply<'_>, executor: &str, starts: &[Start], user: &str) -> Result<(), NoAnswer> {
+fn start_runs(apply: &mut Apply<'_>, executor: &str, starts: &[Start], user: &str) -> Result<(), ApplyError> {
     for Start { workflow, id, .. } in starts {
         let change = Some(Change::Start(StartRun::default()));
         let start = ChangeRun { workflow: workflow.clone(), id: id.clone(), change, ..ChangeRun::default() };
         let start = Kind::ChangeRun(start);
-        match access::admit(apply, user, &start)? {
-            Ok(()) => {}
-            Err(Reject::Auth(AuthReject::Denied)) => return Err(start_denied(executor, workflow, id).into()),
-            Err(reject) => return Err(reject.into()),
+        match access::admit(apply, user, &start) {
+            Err(ApplyError::Refused(Reject::Auth(AuthReject::Denied))) => {
+                return Err(start_denied(executor, workflow, id).into());
+            }
+            admitted => admitted?,
         }
-        if let Some(reject) = damage::refusal(apply, &start)? {
-            return Err(reject.into());
-        }
+        damage::admit(apply, &start)?;
     }
-    Ok(workflow::start_all(apply, starts)??)
+    workflow::start_all(apply, starts)
 }
 
 /// Stores a command's events, and drops the oldest events beyond the bound. `totals` has their number already.

@@ -6,32 +6,30 @@ use cairn_model::limits::HOST_PATHS_MAX;
 use cairn_model::proto::v1::{AllowPath, AllowPathReply};
 
 use crate::apply::{Apply, save};
+use crate::error::ApplyError;
 use crate::rows::{namespace, worker};
-use crate::wording::{Refusal, RefusalDetail, frozen};
+use crate::wording::{RefusalDetail, frozen};
 
-pub(crate) fn allow<'a>(
-    apply: &mut Apply<'_>,
-    request: &'a AllowPath,
-) -> Result<Result<AllowPathReply, Refusal<'a>>, Fault> {
+pub(crate) fn allow(apply: &mut Apply<'_>, request: &AllowPath) -> Result<AllowPathReply, ApplyError> {
     let Some((mut row, new)) = worker::find(&apply.rows, NodeId(request.worker))?.zip(request.path.as_ref()) else {
-        return Ok(Err(Reject::NotFound(frozen::noun::member(request.worker)).into()));
+        return Err(Reject::NotFound(frozen::noun::member(request.worker)).into());
     };
     if namespace::find(&apply.rows, &new.namespace)?.is_none() {
-        return Ok(Err(namespace::not_found(&new.namespace).into()));
+        return Err(namespace::not_found(&new.namespace).into());
     }
     let before = row.host_paths.len();
     row.host_paths.retain(|old| (&old.namespace, &old.path) != (&new.namespace, &new.path));
     if !request.revokes {
         row.host_paths.push(new.clone());
     } else if row.host_paths.len() == before {
-        return Ok(Err(RefusalDetail::HostPathNotFound { path: &new.path, namespace: &new.namespace }.into()));
+        return Err(RefusalDetail::HostPathNotFound { path: &new.path, namespace: &new.namespace }.into());
     }
     if row.host_paths.len() > HOST_PATHS_MAX {
         let limit = HOST_PATHS_MAX as u64;
-        return Ok(Err(Reject::LimitReached { what: "allowed paths".into(), limit }.into()));
+        return Err(Reject::LimitReached { what: "allowed paths".into(), limit }.into());
     }
     save::worker(apply, &row)?;
-    Ok(Ok(AllowPathReply {}))
+    Ok(AllowPathReply {})
 }
 
 /// A later namespace of the same name must not inherit the paths.

@@ -3,7 +3,7 @@
 use std::sync::RwLockWriteGuard;
 
 use bytes::Bytes;
-use cairn_model::error::{Fault, KvReject, Reject};
+use cairn_model::error::{Fault, KvReject};
 use cairn_model::ids::LeaseId;
 use cairn_model::limits::{SWEEP_KEYS_MAX, SWEEP_ROWS_MAX, TXN_OPERATIONS_CEILING};
 use cairn_model::proto::etcdserverpb::request_op::Request;
@@ -19,6 +19,7 @@ use cairn_model::rules::kv::{self, NoAnswer, check};
 use cairn_model::wire::Wire as _;
 
 use crate::apply::Apply;
+use crate::error::ApplyError;
 use crate::rows::kv::index::{KeyIndex, Version};
 use crate::rows::kv::range::wanted;
 use crate::rows::kv::read::{Store, Weight, branch, inner, looks_into};
@@ -26,9 +27,6 @@ use crate::rows::kv::{header, is_within, signed};
 use crate::rows::lease;
 use crate::schema::{Position, VERSIONS};
 use crate::storage::{Encoded, Rows};
-
-/// A command's reply or reject, unless a fault occurs.
-type Answer<T> = Result<Result<T, Reject>, Fault>;
 
 /// The path that a transaction will take.
 #[derive(Default)]
@@ -50,7 +48,7 @@ struct Writer<'a, 'txn> {
     changes: u32,
 }
 
-pub(crate) fn put(apply: &mut Apply<'_>, put: &PutRequest) -> Answer<PutResponse> {
+pub(crate) fn put(apply: &mut Apply<'_>, put: &PutRequest) -> Result<PutResponse, ApplyError> {
     let weigh = |writer: &mut Writer<'_, '_>| {
         // If both checks fail, etcd reports the missing lease here, but the missing key in a transaction.
         writer.check_lease(put)?;
@@ -60,12 +58,15 @@ pub(crate) fn put(apply: &mut Apply<'_>, put: &PutRequest) -> Answer<PutResponse
     answer(check::check_put(put), apply, weigh, |writer, ()| writer.put(put))
 }
 
-pub(crate) fn delete_range(apply: &mut Apply<'_>, delete: &DeleteRangeRequest) -> Answer<DeleteRangeResponse> {
+pub(crate) fn delete_range(
+    apply: &mut Apply<'_>,
+    delete: &DeleteRangeRequest,
+) -> Result<DeleteRangeResponse, ApplyError> {
     let weigh = |writer: &mut Writer<'_, '_>| writer.weigh_delete(delete);
     answer(check::check_delete_range(delete), apply, weigh, |writer, _| writer.delete_range(delete))
 }
 
-pub(crate) fn txn(apply: &mut Apply<'_>, txn: &TxnRequest) -> Answer<TxnResponse> {
+pub(crate) fn txn(apply: &mut Apply<'_>, txn: &TxnRequest) -> Result<TxnResponse, ApplyError> {
     let checked = match apply.head.format {
         ..format::BOUNDED => check::check_way(txn),
         format::BOUNDED => check::check_txn(txn),
@@ -84,7 +85,7 @@ pub(crate) fn txn(apply: &mut Apply<'_>, txn: &TxnRequest) -> Answer<TxnResponse
             writer.weigh_put(put)?;
         }
         let weighed = chosen.deletes.iter().map(|delete| Ok((*delete, writer.weigh_delete(delete)?)));
-        let removed: Vec<_> = weighed.collect::<Result<_, NoAnswer>>()?;
+        let removed: Vec<_> = weighed.collect::<Result<_, ApplyError>>()?;
         for range in &chosen.reads {
             writer.weigh_read(range, &chosen.puts, &removed)?;
         }
@@ -94,19 +95,19 @@ pub(crate) fn txn(apply: &mut Apply<'_>, txn: &TxnRequest) -> Answer<TxnResponse
 }
 
 /// Makes the revisions before the requested one unreadable, and restarts the sweep.
-pub(crate) fn compact(apply: &mut Apply<'_>, compact: &CompactionRequest) -> Answer<CompactionResponse> {
+pub(crate) fn compact(apply: &mut Apply<'_>, compact: &CompactionRequest) -> Result<CompactionResponse, ApplyError> {
     let newest = apply.head.revision;
     let compacted = apply.head.compacted;
     let asked = u64::try_from(compact.revision).unwrap_or_default();
     if asked <= compacted {
-        return Ok(Err(KvReject::Compacted { asked, compacted }.into()));
+        return Err(KvReject::Compacted { asked, compacted }.into());
     }
     if asked > newest {
-        return Ok(Err(KvReject::Future { asked, newest }.into()));
+        return Err(KvReject::Future { asked, newest }.into());
     }
     apply.head.compacted = asked;
     apply.head.sweep_from = Some(Default::default());
-    Ok(Ok(CompactionResponse { header: header(newest) }))
+    Ok(CompactionResponse { header: header(newest) })
 }
 
 /// Deletes a batch of compacted versions from the database, and returns their number.
@@ -161,7 +162,7 @@ pub(crate) fn set_keys(apply: &mut Apply<'_>, wanted: &[(Bytes, Option<Bytes>)])
                 let put = PutRequest { key: key.clone(), value: value.clone(), ..PutRequest::default() };
                 match writer.put(&put) {
                     Ok(_) => {}
-                    Err(NoAnswer::Fault(fault)) => return Err(fault),
+                    Err(ApplyError::Fault(fault)) => return Err(fault),
                     Err(_) => unreachable!("nothing is asked of what was there"),
                 }
             }
@@ -173,7 +174,7 @@ pub(crate) fn set_keys(apply: &mut Apply<'_>, wanted: &[(Bytes, Option<Bytes>)])
 }
 
 /// Sets a key under a lease that exists, or removes it, at a revision of its own.
-pub(crate) fn set_leased(apply: &mut Apply<'_>, key: &str, value: Option<(String, LeaseId)>) -> Result<(), NoAnswer> {
+pub(crate) fn set_leased(apply: &mut Apply<'_>, key: &str, value: Option<(String, LeaseId)>) -> Result<(), ApplyError> {
     let before = apply.head.revision;
     let key = Bytes::from(key.to_owned());
     let mut writer = Writer { apply, before, changes: 0 };
@@ -207,12 +208,10 @@ pub(crate) fn first_key(apply: &Apply<'_>, prefix: &[u8]) -> Result<Option<Bytes
 fn answer<'txn, T, W>(
     checked: Result<(), KvReject>,
     apply: &mut Apply<'txn>,
-    weigh: impl FnOnce(&mut Writer<'_, 'txn>) -> Result<W, NoAnswer>,
-    run: impl FnOnce(&mut Writer<'_, 'txn>, W) -> Result<T, NoAnswer>,
-) -> Answer<T> {
-    if let Err(reject) = checked {
-        return Ok(Err(reject.into()));
-    }
+    weigh: impl FnOnce(&mut Writer<'_, 'txn>) -> Result<W, ApplyError>,
+    run: impl FnOnce(&mut Writer<'_, 'txn>, W) -> Result<T, ApplyError>,
+) -> Result<T, ApplyError> {
+    checked?;
     let before = apply.head.revision;
     let mut writer = Writer { apply, before, changes: 0 };
     let result = weigh(&mut writer).and_then(|weighed| {
@@ -224,14 +223,13 @@ fn answer<'txn, T, W>(
     match result {
         Ok(reply) => {
             apply.head.revision = revision;
-            Ok(Ok(reply))
+            Ok(reply)
         }
-        Err(NoAnswer::Rejected(reject)) => {
+        Err(ApplyError::Fault(fault)) => Err(fault.into()),
+        Err(refusal) => {
             assert_eq!(revision, before, "what is refused changes nothing");
-            Ok(Err(reject))
+            Err(refusal)
         }
-        Err(NoAnswer::Overtaken) => unreachable!("what applies is the newest there is"),
-        Err(NoAnswer::Fault(fault)) => Err(fault),
     }
 }
 
@@ -283,12 +281,12 @@ impl<'txn> Writer<'_, 'txn> {
     }
 
     /// Checks that the key exists if the put has `ignore_value` or `ignore_lease`.
-    fn check_kept(&self, put: &PutRequest) -> Result<(), NoAnswer> {
+    fn check_kept(&self, put: &PutRequest) -> Result<(), ApplyError> {
         let keeps = put.ignore_value || put.ignore_lease;
         if keeps && self.newest(&put.key).is_none() { Err(KvReject::KeyNotFound.into()) } else { Ok(()) }
     }
 
-    fn check_lease(&self, put: &PutRequest) -> Result<(), NoAnswer> {
+    fn check_lease(&self, put: &PutRequest) -> Result<(), ApplyError> {
         let lease = LeaseId(put.lease);
         let is_there = lease == LeaseId(0) || lease::find(&self.apply.rows, lease)?.is_some();
         if is_there { Ok(()) } else { Err(KvReject::LeaseNotFound(lease).into()) }
@@ -298,7 +296,7 @@ impl<'txn> Writer<'_, 'txn> {
     fn charge(
         &mut self,
         weigh: impl FnOnce(&Store<'_, Rows<'txn>>, u64) -> Result<Weight, NoAnswer>,
-    ) -> Result<usize, NoAnswer> {
+    ) -> Result<usize, ApplyError> {
         if !self.apply.has(format::BOUNDED) {
             return Ok(0);
         }
@@ -309,7 +307,7 @@ impl<'txn> Writer<'_, 'txn> {
     }
 
     /// Charges for the first `limit` keys of a range, at the current revision.
-    fn weigh(&mut self, (key, range_end): (&[u8], &[u8]), limit: usize) -> Result<usize, NoAnswer> {
+    fn weigh(&mut self, (key, range_end): (&[u8], &[u8]), limit: usize) -> Result<usize, ApplyError> {
         if range_end.is_empty() && limit == 0 {
             return Ok(1);
         }
@@ -323,7 +321,7 @@ impl<'txn> Writer<'_, 'txn> {
         range: &RangeRequest,
         puts: &[&PutRequest],
         removed: &[(&DeleteRangeRequest, usize)],
-    ) -> Result<(), NoAnswer> {
+    ) -> Result<(), ApplyError> {
         let keys = (&*range.key, &*range.range_end);
         let meets = |delete: &DeleteRangeRequest| {
             is_within(&delete.key, keys.0, keys.1) || is_within(keys.0, &delete.key, &delete.range_end)
@@ -341,7 +339,7 @@ impl<'txn> Writer<'_, 'txn> {
         Ok(())
     }
 
-    fn weigh_put(&mut self, put: &PutRequest) -> Result<(), NoAnswer> {
+    fn weigh_put(&mut self, put: &PutRequest) -> Result<(), ApplyError> {
         if looks_back(put) {
             self.weigh((&put.key, &[]), 1)?;
         }
@@ -349,11 +347,11 @@ impl<'txn> Writer<'_, 'txn> {
     }
 
     /// Charges for a delete, and returns an upper bound on the keys that it removes.
-    fn weigh_delete(&mut self, delete: &DeleteRangeRequest) -> Result<usize, NoAnswer> {
+    fn weigh_delete(&mut self, delete: &DeleteRangeRequest) -> Result<usize, ApplyError> {
         self.weigh((&delete.key, &delete.range_end), if delete.prev_kv { usize::MAX } else { 0 })
     }
 
-    fn put(&mut self, put: &PutRequest) -> Result<PutResponse, NoAnswer> {
+    fn put(&mut self, put: &PutRequest) -> Result<PutResponse, ApplyError> {
         let before = if looks_back(put) { self.newest(&put.key) } else { None };
         let prev = before.map(|version| self.store().row(version.at)).transpose()?;
         let kept = prev.clone().unwrap_or_default();
@@ -374,7 +372,7 @@ impl<'txn> Writer<'_, 'txn> {
         self.write(key, LeaseId(0), |_| KeyValue { key: key.clone(), ..KeyValue::default() })
     }
 
-    fn delete_range(&mut self, delete: &DeleteRangeRequest) -> Result<DeleteRangeResponse, NoAnswer> {
+    fn delete_range(&mut self, delete: &DeleteRangeRequest) -> Result<DeleteRangeResponse, ApplyError> {
         let found = self.store().select((&delete.key, &delete.range_end), self.revision(), usize::MAX)?.found;
         let mut prev_kvs = Vec::new();
         for (key, at) in &found {
@@ -388,7 +386,7 @@ impl<'txn> Writer<'_, 'txn> {
 
     /// Chooses the branch of the transaction and of each nested one on the path, and validates their puts, in the order
     /// in which [`Self::txn`] visits them.
-    fn choose<'a>(&mut self, txn: &'a TxnRequest, chosen: &mut Chosen<'a>) -> Result<(), NoAnswer> {
+    fn choose<'a>(&mut self, txn: &'a TxnRequest, chosen: &mut Chosen<'a>) -> Result<(), ApplyError> {
         for compare in &txn.compare {
             let read = if looks_into(compare) { usize::MAX } else { 0 };
             self.weigh((&compare.key, &compare.range_end), read)?;
@@ -422,7 +420,7 @@ impl<'txn> Writer<'_, 'txn> {
         Ok(())
     }
 
-    fn txn(&mut self, txn: &TxnRequest, path: &mut impl Iterator<Item = bool>) -> Result<TxnResponse, NoAnswer> {
+    fn txn(&mut self, txn: &TxnRequest, path: &mut impl Iterator<Item = bool>) -> Result<TxnResponse, ApplyError> {
         let succeeded = path.next().expect("the choice was made for all inner transactions on the way");
         let mut responses = Vec::new();
         for operation in branch(txn, succeeded) {

@@ -32,6 +32,7 @@ use cairn_model::time::ClusterTime;
 
 use crate::apply::Apply;
 use crate::apply::kv::drop_leased;
+use crate::error::ApplyError;
 use crate::rows::kv::header;
 use crate::rows::lease::{find, over};
 use crate::schema::{LEASE_ENDS, LEASES, LeaseEndKey};
@@ -46,39 +47,31 @@ fn extend(apply: &mut Apply<'_>, lease: LeaseId, before: Option<&LeaseRow>, ttl_
     LEASES.put(&mut apply.rows, lease, &LeaseRow { ttl_s, end_ms: end.0, ..before.copied().unwrap_or_default() })
 }
 
-pub(crate) fn grant(
-    apply: &mut Apply<'_>,
-    grant: &LeaseGrantRequest,
-) -> Result<Result<LeaseGrantResponse, Reject>, Fault> {
-    if let Err(reject) = check_grant(grant) {
-        return Ok(Err(reject.into()));
-    }
+pub(crate) fn grant(apply: &mut Apply<'_>, grant: &LeaseGrantRequest) -> Result<LeaseGrantResponse, ApplyError> {
+    check_grant(grant)?;
     let lease = LeaseId(grant.id);
     // A request with id 0 gets an id before it is proposed.
     if lease == LeaseId(0) {
-        return Ok(Err(KvReject::LeaseNotFound(lease).into()));
+        return Err(KvReject::LeaseNotFound(lease).into());
     }
     if find(&apply.rows, lease)?.is_some() {
-        return Ok(Err(KvReject::LeaseExists(lease).into()));
+        return Err(KvReject::LeaseExists(lease).into());
     }
     if apply.head.leases_live >= LEASES_MAX {
-        return Ok(Err(Reject::LimitReached { what: "leases".into(), limit: LEASES_MAX }));
+        return Err(Reject::LimitReached { what: "leases".into(), limit: LEASES_MAX }.into());
     }
     let ttl = u64::try_from(grant.ttl).unwrap_or_default().max(LEASE_TTL_MIN.as_secs());
     extend(apply, lease, None, ttl)?;
     apply.head.leases_live += 1;
     let header = header(apply.head.revision);
-    Ok(Ok(LeaseGrantResponse { header, id: lease.0, ttl: ttl.cast_signed(), ..LeaseGrantResponse::default() }))
+    Ok(LeaseGrantResponse { header, id: lease.0, ttl: ttl.cast_signed(), ..LeaseGrantResponse::default() })
 }
 
-pub(crate) fn revoke(
-    apply: &mut Apply<'_>,
-    revoke: &LeaseRevokeRequest,
-) -> Result<Result<LeaseRevokeResponse, Reject>, Fault> {
+pub(crate) fn revoke(apply: &mut Apply<'_>, revoke: &LeaseRevokeRequest) -> Result<LeaseRevokeResponse, ApplyError> {
     let lease = LeaseId(revoke.id);
-    let Some(row) = find(&apply.rows, lease)? else { return Ok(Err(KvReject::LeaseNotFound(lease).into())) };
+    let Some(row) = find(&apply.rows, lease)? else { return Err(KvReject::LeaseNotFound(lease).into()) };
     end(apply, lease, &row)?;
-    Ok(Ok(LeaseRevokeResponse { header: header(apply.head.revision) }))
+    Ok(LeaseRevokeResponse { header: header(apply.head.revision) })
 }
 
 /// Renews a lease without a new reserve, for holders whose renewals all go through the log.

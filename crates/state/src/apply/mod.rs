@@ -1,8 +1,8 @@
 //! The commands of each domain, which are the only code that changes rows while a member runs.
 //!
 //! A command is a function of [`Apply`] and its request. It reads no clock, draws no random number, and checks again what
-//! its proposer has assumed. It returns a reply or a refusal; a `Fault` stops the member. Its queries are in the module of
-//! the same name in [`crate::rows`].
+//! its proposer has assumed. It returns a reply or an [`ApplyError`](crate::error::ApplyError). Its queries are in the
+//! module of the same name in [`crate::rows`].
 
 pub(crate) mod access;
 pub(crate) mod actor;

@@ -7,15 +7,16 @@ use cairn_model::rules::namespace::split;
 use cairn_model::wire::Wire;
 
 use crate::apply::Apply;
+use crate::error::ApplyError;
 use crate::schema::{PROJECTS, ProjectKey};
 
-pub(crate) fn put(apply: &mut Apply<'_>, put: &PutProject) -> Result<Result<PutProjectReply, Reject>, Fault> {
+pub(crate) fn put(apply: &mut Apply<'_>, put: &PutProject) -> Result<PutProjectReply, ApplyError> {
     let project = put.project.clone().unwrap_or_default();
     let (namespace, name) = split(&project.name);
     let key = ProjectKey { namespace, name };
     if put.deletes {
         PROJECTS.remove(&mut apply.rows, key)?;
-        return Ok(Ok(PutProjectReply {}));
+        return Ok(PutProjectReply {});
     }
     let mut others = PROJECTS.under(namespace).values(&apply.rows)?;
     others.retain(|other| other.name != project.name);
@@ -24,11 +25,11 @@ pub(crate) fn put(apply: &mut Apply<'_>, put: &PutProject) -> Result<Result<PutP
         [("projects", others.len() + 1, NAMESPACE_PROJECTS_MAX), ("project bytes", bytes, NAMESPACE_PROJECTS_BYTES_MAX)]
     {
         if used > limit {
-            return Ok(Err(Reject::LimitReached { what: what.into(), limit: limit as u64 }));
+            return Err(Reject::LimitReached { what: what.into(), limit: limit as u64 }.into());
         }
     }
     PROJECTS.put(&mut apply.rows, key, &project)?;
-    Ok(Ok(PutProjectReply {}))
+    Ok(PutProjectReply {})
 }
 
 pub(crate) fn on_namespace_deleted(apply: &mut Apply<'_>, namespace: &str) -> Result<(), Fault> {

@@ -1,12 +1,13 @@
 //! Service discovery: publishes instances' addresses as keys for scripts, CoreDNS's etcd plugin, and Traefik. The keys
 //! change in the same entry as their instances.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::proto::v1::{Job, JobSpec, Task};
 use cairn_model::rules::format;
 use cairn_model::rules::publish::{DNS, TRAEFIK, is_withheld, prefix};
 
 use crate::apply::{Apply, kv};
+use crate::error::{ApplyError, conflict};
 use crate::rows::publish::{
     address, best, dns_prefix, keys, kinds, of_place, router, router_without_servers, service_without_servers,
     traefik_prefix,
@@ -23,22 +24,18 @@ fn prefixes(job: &str, kind: &str) -> Vec<String> {
 }
 
 /// Checks that no keys exist yet under the prefixes that a job starts to publish to.
-pub(crate) fn check_free(
-    apply: &Apply<'_>,
-    spec: &JobSpec,
-    before: Option<&JobSpec>,
-) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn check_free(apply: &Apply<'_>, spec: &JobSpec, before: Option<&JobSpec>) -> Result<(), ApplyError> {
     let had = before.map(kinds).unwrap_or_default();
     for kind in kinds(spec).into_iter().filter(|kind| !had.contains(kind)) {
         for prefix in prefixes(&spec.name, kind) {
             if let Some(key) = kv::first_key(apply, prefix.as_bytes())? {
                 let key = String::from_utf8_lossy(&key).into_owned();
                 let text = frozen::job::published_key_taken(&spec.name, &prefix, &key);
-                return Ok(Err(Reject::Conflict(text)));
+                return conflict(text);
             }
         }
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 /// Writes the keys of a place, and returns whether it has an address. `others` counts the other published places.

@@ -8,9 +8,10 @@ use cairn_model::rules::auth::principal;
 use cairn_model::wire::Wire as _;
 
 use crate::apply::Apply;
+use crate::error::ApplyError;
 use crate::rows::deploy::{has_expired, receipt};
 use crate::schema::{RECEIPT_AGES, RECEIPTS, ReceiptAgeKey, ReceiptKey};
-use crate::wording::{Refusal, RefusalDetail};
+use crate::wording::RefusalDetail;
 
 /// The expired receipts that each new one removes.
 const SWEPT: usize = 4;
@@ -25,7 +26,7 @@ pub(crate) fn replay(apply: &Apply<'_>, command: &Command) -> Result<Option<Repl
         Some(found) if found.digest == command.receipt_digest => {
             Reply::decode(found.reply).context(|| "decode a receipt".into()).map(Some)
         }
-        Some(_) => Ok(Some(Refusal::from(RefusalDetail::KeyReused {}).stored(apply.head.format))),
+        Some(_) => ApplyError::from(RefusalDetail::KeyReused {}).into_reply(apply.head.format).map(Some),
     }
 }
 

@@ -1,6 +1,6 @@
 //! `cairn cluster repair`: writes what the [checks](crate::check) have found to be right, and deletes damaged subjects.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::proto::v1::{Repair, RepairReply};
 use cairn_model::rules::damage::Subject;
 use cairn_model::rules::format;
@@ -10,6 +10,7 @@ use crate::apply::found::Found;
 use crate::apply::workflow::damaged;
 use crate::apply::{self, Apply, service, task};
 use crate::check::{Check, tasks};
+use crate::error::{ApplyError, conflict, ignore_refusal};
 use crate::rows::damage::{find, marked};
 use crate::schema::DAMAGE;
 use crate::wording::frozen;
@@ -47,21 +48,20 @@ fn correct(apply: &mut Apply<'_>) -> Result<u64, Fault> {
 }
 
 /// Corrects indexes and counters, deletes the named subject, and marks exactly what is still inconsistent.
-pub(crate) fn repair(apply: &mut Apply<'_>, request: &Repair) -> Result<Result<RepairReply, Reject>, Fault> {
+pub(crate) fn repair(apply: &mut Apply<'_>, request: &Repair) -> Result<RepairReply, ApplyError> {
     let mut corrected = 0;
-    match cairn_model::rules::damage::check(request) {
-        Err(reject) => return Ok(Err(reject)),
-        Ok(None) => {}
-        Ok(Some(subject)) if find(&apply.head, &apply.rows, &subject)?.is_none() => {
+    match cairn_model::rules::damage::check(request)? {
+        None => {}
+        Some(subject) if find(&apply.head, &apply.rows, &subject)?.is_none() => {
             let why = frozen::damage::not_marked(&subject);
-            return Ok(Err(Reject::Conflict(why)));
+            return conflict(why);
         }
-        Ok(Some(subject)) => {
+        Some(subject) => {
             // Deletion relies on the indexes.
             corrected += correct(apply)?;
             match &subject {
                 Subject::Job(name) => apply::job::damaged::delete(apply, name)?,
-                Subject::Task(id) => drop(task::stop(apply, *id)?),
+                Subject::Task(id) => ignore_refusal(task::stop(apply, *id))?,
                 Subject::Run(name, id) => damaged::delete_run(apply, name, id)?,
                 Subject::Object(service, key) => damaged::delete_object(apply, service, key)?,
                 Subject::Indexes => {}
@@ -73,5 +73,5 @@ pub(crate) fn repair(apply: &mut Apply<'_>, request: &Repair) -> Result<Result<R
     apply.head.damaged = 0;
     record(apply)?;
     damaged::admit_stranded(apply)?;
-    Ok(Ok(RepairReply { corrected, damaged: marked(&apply.rows)? }))
+    Ok(RepairReply { corrected, damaged: marked(&apply.rows)? })
 }

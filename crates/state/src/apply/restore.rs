@@ -20,12 +20,13 @@ use cairn_model::time::{ClusterTime, WallTime};
 
 use super::volume::guards;
 use super::{Apply, audit, event, job, save};
+use crate::error::{ApplyError, ignore_refusal};
 use crate::rows::feed::Change;
 use crate::rows::restore::{can_finish, is_held, record};
 use crate::rows::{self, calendar, credential, member, task, worker};
 use crate::schema::{RESTORES, RETURNS, TOKENS};
 use crate::storage::Rows;
-use crate::wording::{EventDetail, Refusal, frozen};
+use crate::wording::{EventDetail, frozen};
 
 /// How a backup is restored.
 #[derive(Clone, Copy, Debug, Default)]
@@ -85,13 +86,11 @@ pub(crate) fn on_restored(
 }
 
 /// Stores what a returning worker had, and tells it the hold.
-pub(crate) fn report(apply: &mut Apply<'_>, report: &ReportReturn) -> Result<Result<RestoreReply, Reject>, Fault> {
-    if let Err(reject) = check_return(report) {
-        return Ok(Err(reject));
-    }
+pub(crate) fn report(apply: &mut Apply<'_>, report: &ReportReturn) -> Result<RestoreReply, ApplyError> {
+    check_return(report)?;
     let id = NodeId(report.worker);
     if !member::is_live(&apply.rows, id)? {
-        return Ok(Err(Reject::NotFound(frozen::noun::member(report.worker))));
+        return Err(Reject::NotFound(frozen::noun::member(report.worker)).into());
     }
     if let Some(work) = &report.work
         && !RETURNS.contains(&apply.rows, id)?
@@ -103,7 +102,7 @@ pub(crate) fn report(apply: &mut Apply<'_>, report: &ReportReturn) -> Result<Res
             on_first_registration(apply, id)?;
         }
     }
-    Ok(Ok(RestoreReply { hold: apply.head.hold }))
+    Ok(RestoreReply { hold: apply.head.hold })
 }
 
 /// Spreads replicas again when a worker returns late: the workers that came before it have taken them all.
@@ -116,19 +115,17 @@ pub(crate) fn on_first_registration(apply: &mut Apply<'_>, id: NodeId) -> Result
             && rows::job::spec(&apply.rows, &row)?.service.is_some_and(|service| service.count > 1)
         {
             // It is refused for a service whose instances cannot move.
-            let _ = job::control(apply, &ControlJob { name: row.name, verb: control_job::Verb::Rebalance.into() })?;
+            ignore_refusal(job::control(
+                apply,
+                &ControlJob { name: row.name, verb: control_job::Verb::Rebalance.into() },
+            ))?;
         }
     }
     Ok(())
 }
 
-pub(crate) fn change<'a>(
-    apply: &mut Apply<'_>,
-    change: &'a ChangeRestore,
-) -> Result<Result<RestoreReply, Refusal<'a>>, Fault> {
-    if let Err(reject) = check_change(change) {
-        return Ok(Err(reject.into()));
-    }
+pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeRestore) -> Result<RestoreReply, ApplyError> {
+    check_change(change)?;
     let now = apply.head.cluster_time_ms;
     match change.verb() {
         Verb::Release if apply.head.hold() == RestoreHold::Held => {
@@ -138,13 +135,11 @@ pub(crate) fn change<'a>(
         }
         Verb::Finish if can_finish(&apply.head, &apply.rows, ClusterTime(now))? => finish(apply)?,
         Verb::Accept => {
-            if let Err(refusal) = guards::accept(apply, &change.owner)? {
-                return Ok(Err(refusal.into()));
-            }
+            guards::accept(apply, &change.owner)?;
         }
         Verb::Release | Verb::Finish | Verb::Unspecified => {}
     }
-    Ok(Ok(RestoreReply { hold: apply.head.hold }))
+    Ok(RestoreReply { hold: apply.head.hold })
 }
 
 /// Ends the hold. Its time counts against no update, and its scheduled times do not run: the old cluster may have run them.

@@ -12,31 +12,29 @@ use cairn_model::rules::route::{claims, is_local, is_within, port_claims};
 use cairn_model::rules::{format, namespace};
 
 use super::{Apply, save, secret};
+use crate::error::{ApplyError, ignore_refusal};
 use crate::rows;
 use crate::rows::route::{self, permit};
 use crate::schema::{
     ACME_ACCOUNT, CERTIFICATE_ORDERS, DOMAIN_GRANTS, FORMER_CLAIMS, GrantKey, JobKey, PORT_CLAIMS, ROUTE_CLAIMS,
     RouteKey, WORKERS,
 };
-use crate::wording::{Refusal, RefusalDetail};
+use crate::wording::RefusalDetail;
 
 /// Refuses a command that would take a host or a port from its owner, or a certificate from its route.
-pub(crate) fn refusal(apply: &Apply<'_>, user: &str, kind: &Kind) -> Result<Option<Refusal<'static>>, Fault> {
+pub(crate) fn admit(apply: &Apply<'_>, user: &str, kind: &Kind) -> Result<(), ApplyError> {
     let is_root = || apply.auth.rights(user).and_then(|rights| rights.all()).is_ok();
-    let verdict = match kind {
+    match kind {
         _ if !apply.has(format::ROUTES) => Ok(()),
-        Kind::PutJob(put) if let Some(spec) = &put.spec => {
-            permit::check_job(&apply.head, &apply.rows, spec, is_root())?
-        }
-        Kind::RevertJob(revert) if let Ok(target) = rows::job::revert_target(&apply.rows, revert)? => {
-            permit::check_job(&apply.head, &apply.rows, &target.spec, is_root())?
+        Kind::PutJob(put) if let Some(spec) = &put.spec => permit::check_job(&apply.head, &apply.rows, spec, is_root()),
+        Kind::RevertJob(revert) => {
+            permit::check_job(&apply.head, &apply.rows, &rows::job::revert_target(&apply.rows, revert)?.spec, is_root())
         }
         Kind::ChangeSecret(change) if change.verb() == change_secret::Verb::Set => {
-            permit::check_secret(&apply.head, &apply.rows, change, is_root())?
+            permit::check_secret(&apply.head, &apply.rows, change, is_root())
         }
         _ => Ok(()),
-    };
-    Ok(verdict.err().map(Refusal::from))
+    }
 }
 
 /// Gives a job the claims of its newest version and of its last good one.
@@ -136,21 +134,19 @@ pub(crate) fn on_namespace_deleted(apply: &mut Apply<'_>, namespace: &str) -> Re
     DOMAIN_GRANTS.under(namespace).clear(&mut apply.rows).map(drop)
 }
 
-type Outcome<'a, T> = Result<Result<T, Refusal<'a>>, Fault>;
-
-pub(crate) fn change<'a>(
+pub(crate) fn change(
     apply: &mut Apply<'_>,
     user: &str,
-    request: &'a ChangeRoutes,
-) -> Outcome<'a, ChangeRoutesReply> {
+    request: &ChangeRoutes,
+) -> Result<ChangeRoutesReply, ApplyError> {
     match &request.change {
         Some(Change::Grant(grant)) => {
             if rows::namespace::find(&apply.rows, &grant.namespace)?.is_none() {
-                return Ok(Err(rows::namespace::not_found(&grant.namespace).into()));
+                return Err(rows::namespace::not_found(&grant.namespace).into());
             }
             if DOMAIN_GRANTS.all().count(&apply.rows, DOMAIN_GRANTS_MAX)? >= DOMAIN_GRANTS_MAX {
                 let limit = DOMAIN_GRANTS_MAX as u64;
-                return Ok(Err(Reject::LimitReached { what: "granted domains".into(), limit }.into()));
+                return Err(Reject::LimitReached { what: "granted domains".into(), limit }.into());
             }
             DOMAIN_GRANTS.put(
                 &mut apply.rows,
@@ -161,28 +157,28 @@ pub(crate) fn change<'a>(
         Some(Change::Revoke(grant)) => {
             let key @ GrantKey { namespace, domain } = GrantKey { namespace: &grant.namespace, domain: &grant.domain };
             if !DOMAIN_GRANTS.remove(&mut apply.rows, key)? {
-                return Ok(Err(RefusalDetail::GrantNotFound { domain, namespace }.into()));
+                return Err(RefusalDetail::GrantNotFound { domain, namespace }.into());
             }
         }
         Some(Change::Retry(host)) => return retry(apply, user, host),
-        None => return Err(Fault::new("the log holds a change of routes that this version does not know")),
+        None => return Err(Fault::new("the log holds a change of routes that this version does not know").into()),
     }
     // A grant takes its host from other namespaces' wildcards.
     apply.head.route_changes += u64::from(apply.has(format::SHARED_PROXY));
-    Ok(Ok(ChangeRoutesReply {}))
+    Ok(ChangeRoutesReply {})
 }
 
-fn retry<'a>(apply: &mut Apply<'_>, user: &str, host: &'a str) -> Outcome<'a, ChangeRoutesReply> {
+fn retry(apply: &mut Apply<'_>, user: &str, host: &str) -> Result<ChangeRoutesReply, ApplyError> {
     let may_deploy = |namespace: Option<&str>| {
         apply.auth.rights(user).and_then(|it| it.in_namespace(namespace, NamespacePermission::Deploy)).is_ok()
     };
     let mut owners = route::claims(&apply.rows)?;
     owners.retain(|claim| claim.host == host && claim.is_ordered());
     if owners.is_empty() && may_deploy(None) {
-        return Ok(Err(RefusalDetail::OrderNotFound { host }.into()));
+        return Err(RefusalDetail::OrderNotFound { host }.into());
     }
     if !owners.iter().any(|claim| may_deploy(Some(namespace::of(&claim.job)))) {
-        return Ok(Err(Reject::from(AuthReject::Denied).into()));
+        return Err(Reject::from(AuthReject::Denied).into());
     }
     // The host may be waiting for the registration of the account. The revision stays, so that the leader can still
     // store the result of a call that is under way.
@@ -191,26 +187,27 @@ fn retry<'a>(apply: &mut Apply<'_>, user: &str, host: &'a str) -> Outcome<'a, Ch
             CERTIFICATE_ORDERS.put(&mut apply.rows, host, &CertificateOrder { not_before_ms: 0, ..order })?;
         }
     }
-    Ok(Ok(ChangeRoutesReply {}))
+    Ok(ChangeRoutesReply {})
 }
 
 /// Stores what the leader has decided, unless another leader has stored something since that one looked.
-pub(crate) fn put_order<'a>(apply: &mut Apply<'_>, request: &'a PutOrder) -> Outcome<'a, PutOrderReply> {
+pub(crate) fn put_order(apply: &mut Apply<'_>, request: &PutOrder) -> Result<PutOrderReply, ApplyError> {
     let account = request.account.clone().unwrap_or_default();
     if account.revision != route::account(&apply.rows)?.revision || route::proxy(&apply.rows)?.is_none() {
-        return Ok(Ok(PutOrderReply { done: false }));
+        return Ok(PutOrderReply { done: false });
     }
     for change in &request.secrets {
         // Only the first of them sets a secret, so a refusal changes nothing.
-        if let Err(refusal) = secret::change(apply, change)?
-            && change.verb() == change_secret::Verb::Set
-        {
-            return Ok(Err(refusal.into()));
+        let changed = secret::change(apply, change);
+        if change.verb() == change_secret::Verb::Set {
+            changed?;
+        } else {
+            ignore_refusal(changed)?;
         }
     }
     let order = request.order.clone().unwrap_or_default();
     CERTIFICATE_ORDERS.at(&order.host).set(&mut apply.rows, (!request.forgets).then_some(&order))?;
     ACME_ACCOUNT.put(&mut apply.rows, 0, &AcmeAccount { revision: account.revision + 1, ..account })?;
     apply.head.route_changes += 1;
-    Ok(Ok(PutOrderReply { done: true }))
+    Ok(PutOrderReply { done: true })
 }

@@ -13,14 +13,13 @@ use cairn_model::rules::namespace;
 use cairn_model::rules::route::PROXY_NAMESPACE;
 
 use crate::apply::Apply;
+use crate::error::ApplyError;
 use crate::rows::calendar;
 use crate::rows::secret::{find, key_of, list, user_of};
 use crate::schema::{SEALED_VALUES, SECRETS};
 use crate::wording::RefusalDetail;
 
-type Outcome<'a, T> = Result<Result<T, RefusalDetail<'a>>, Fault>;
-
-pub(crate) fn change<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret) -> Outcome<'a, ChangeSecretReply> {
+pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeSecret) -> Result<ChangeSecretReply, ApplyError> {
     let secret = &*request.name;
     let before = find(&apply.rows, secret)?;
     // Only the first secret and a reseal bring in a key. Otherwise one server with a wrong file would leave all others
@@ -28,22 +27,24 @@ pub(crate) fn change<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret) -> Ou
     let keys = &apply.head.sealing_keys;
     let takes_any_key = keys.is_empty() || request.verb() == Verb::Reseal;
     let sealed = request.sealed.as_ref().filter(|value| takes_any_key || keys.contains(&value.sealing_key));
-    let done = match (request.verb(), &before, sealed) {
-        (Verb::Delete | Verb::Reseal, None, _) => Err(RefusalDetail::SecretNotFound { secret }),
+    match (request.verb(), &before, sealed) {
+        (Verb::Delete | Verb::Reseal, None, _) => return Err(RefusalDetail::SecretNotFound { secret }.into()),
         (Verb::Delete, Some(_), _) => delete(apply, secret, request.force)?,
         // The server has resealed a value that is not the secret's any more.
-        (Verb::Reseal, Some(row), _) if row.revision != request.resealed_revision => Ok(()),
-        (Verb::Set | Verb::Reseal, _, None) => Err(RefusalDetail::SealingKeyMissing { member: request.server }),
-        (Verb::Reseal, Some(row), Some(value)) => Ok(store(apply, secret, value, row.clone())?),
+        (Verb::Reseal, Some(row), _) if row.revision != request.resealed_revision => {}
+        (Verb::Set | Verb::Reseal, _, None) => {
+            return Err(RefusalDetail::SealingKeyMissing { member: request.server }.into());
+        }
+        (Verb::Reseal, Some(row), Some(value)) => store(apply, secret, value, row.clone())?,
         (Verb::Set, _, Some(value)) => set(apply, request, value, before.is_some())?,
-    };
-    if done.is_ok() && before.is_some() {
+    }
+    if before.is_some() {
         forget_unused_keys(apply)?;
     }
-    Ok(done.map(|()| ChangeSecretReply { existed: before.is_some() }))
+    Ok(ChangeSecretReply { existed: before.is_some() })
 }
 
-fn set<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret, value: &SealedValue, exists: bool) -> Outcome<'a, ()> {
+fn set(apply: &mut Apply<'_>, request: &ChangeSecret, value: &SealedValue, exists: bool) -> Result<(), ApplyError> {
     let secret = &request.name;
     let (namespace, name) = namespace::split(secret);
     let mut others = list(&apply.rows, namespace)?;
@@ -54,11 +55,11 @@ fn set<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret, value: &SealedValue
         (NAMESPACE_SECRETS_MAX, NAMESPACE_SECRETS_BYTES_MAX)
     };
     if others.len() as u64 >= count_max {
-        return Ok(Err(RefusalDetail::TooManySecrets { namespace, limit: count_max }));
+        return Err(RefusalDetail::TooManySecrets { namespace, limit: count_max }.into());
     }
     let bytes = others.iter().map(|row| row.sealed_bytes).sum::<u64>() + value.sealed.len() as u64;
     if bytes > bytes_max {
-        return Ok(Err(RefusalDetail::SecretsTooLarge { namespace, bytes, limit: bytes_max }));
+        return Err(RefusalDetail::SecretsTooLarge { namespace, bytes, limit: bytes_max }.into());
     }
     let row = SecretRow {
         set_at_ms: calendar::now(&apply.head).unwrap_or_default().0,
@@ -66,7 +67,7 @@ fn set<'a>(apply: &mut Apply<'_>, request: &'a ChangeSecret, value: &SealedValue
         was_replaced: exists && apply.has(format::SHARED_PROXY),
         ..SecretRow::default()
     };
-    store(apply, secret, value, row).map(Ok)
+    Ok(store(apply, secret, value, row)?)
 }
 
 /// `row` has what is known of the plain value.
@@ -86,13 +87,13 @@ fn store(apply: &mut Apply<'_>, secret: &str, value: &SealedValue, row: SecretRo
     SEALED_VALUES.put(&mut apply.rows, key_of(secret), value)
 }
 
-fn delete<'a>(apply: &mut Apply<'_>, secret: &'a str, force: bool) -> Outcome<'a, ()> {
+fn delete(apply: &mut Apply<'_>, secret: &str, force: bool) -> Result<(), ApplyError> {
     if !force && let Some(job) = user_of(&apply.rows, secret)? {
-        return Ok(Err(RefusalDetail::SecretInUse { secret, job }));
+        return Err(RefusalDetail::SecretInUse { secret, job }.into());
     }
     SECRETS.remove(&mut apply.rows, key_of(secret))?;
     SEALED_VALUES.remove(&mut apply.rows, key_of(secret))?;
-    Ok(Ok(()))
+    Ok(())
 }
 
 /// A new namespace of this name must not inherit the secrets.

@@ -24,6 +24,7 @@ use cairn_model::wire::Wire as _;
 
 use crate::apply::Apply;
 use crate::command;
+use crate::error::{ApplyError, conflict};
 use crate::rows::session::is_idle;
 use crate::schema::{REPLIES, ReplyKey, SESSIONS};
 use crate::wording::frozen;
@@ -146,28 +147,28 @@ pub(crate) fn open(
     apply: &mut Apply<'_>,
     open: &v1::OpenSession,
     user: &str,
-) -> Result<Result<v1::OpenSessionReply, Reject>, Fault> {
+) -> Result<v1::OpenSessionReply, ApplyError> {
     if apply.head.sessions_live >= SESSIONS_MAX {
-        return Ok(Err(Reject::LimitReached { what: frozen::limit::SESSIONS.into(), limit: SESSIONS_MAX }));
+        return Err(Reject::LimitReached { what: frozen::limit::SESSIONS.into(), limit: SESSIONS_MAX }.into());
     }
     let is_drawn = apply.has(format::BOUNDED) && open.id != 0;
     let session = SessionId(if is_drawn { open.id } else { apply.head.sessions_opened + 1 });
     if SESSIONS.get(&apply.rows, session)?.is_some() {
-        return Ok(Err(Reject::Conflict(frozen::store::session_exists(session))));
+        return conflict(frozen::store::session_exists(session));
     }
     apply.head.sessions_opened += 1;
     apply.head.sessions_live += 1;
     let row = v1::SessionRow { active_ms: apply.head.cluster_time_ms, user: user.into(), ..v1::SessionRow::default() };
     SESSIONS.put(&mut apply.rows, session, &row)?;
-    Ok(Ok(v1::OpenSessionReply { session: session.0, ttl_ms: SESSION_TTL.as_millis() as u64 }))
+    Ok(v1::OpenSessionReply { session: session.0, ttl_ms: SESSION_TTL.as_millis() as u64 })
 }
 
-pub(crate) fn close(apply: &mut Apply<'_>, session: SessionId, user: &str) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn close(apply: &mut Apply<'_>, session: SessionId, user: &str) -> Result<(), ApplyError> {
     if SESSIONS.get(&apply.rows, session)?.is_none_or(|row| row.user != user) {
-        return Ok(Err(Reject::SessionExpired(session)));
+        return Err(Reject::SessionExpired(session).into());
     }
     end(apply, session)?;
-    Ok(Ok(()))
+    Ok(())
 }
 
 pub(crate) fn expire(apply: &mut Apply<'_>, sessions: &[u64]) -> Result<u64, Fault> {

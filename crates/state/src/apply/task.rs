@@ -32,6 +32,7 @@ use cairn_model::time::{ClusterTime, WallTime};
 use crate::apply::namespace::{self, account};
 use crate::apply::network::{allocation, containers};
 use crate::apply::{Apply, disconnect, job, room, save, service, volume, workflow};
+use crate::error::{ApplyError, conflict};
 use crate::rows::namespace::account::Delta;
 use crate::rows::task::{find, find_name, find_once, is_legal, live_max, may_create};
 use crate::rows::{self, calendar, credential, worker};
@@ -120,10 +121,7 @@ pub(crate) fn forget(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
     Ok(())
 }
 
-pub(crate) fn submit(
-    apply: &mut Apply<'_>,
-    request: &v1::SubmitTask,
-) -> Result<Result<v1::SubmitTaskReply, Reject>, Fault> {
+pub(crate) fn submit(apply: &mut Apply<'_>, request: &v1::SubmitTask) -> Result<v1::SubmitTaskReply, ApplyError> {
     submit_spec(apply, request.spec.as_ref(), None)
 }
 
@@ -131,10 +129,8 @@ fn submit_spec(
     apply: &mut Apply<'_>,
     spec: Option<&TaskSpec>,
     options: Option<v1::TaskOptions>,
-) -> Result<Result<v1::SubmitTaskReply, Reject>, Fault> {
-    if let Err(reject) = check_spec(spec) {
-        return Ok(Err(reject));
-    }
+) -> Result<v1::SubmitTaskReply, ApplyError> {
+    check_spec(spec)?;
     let mut spec = spec.cloned().unwrap_or_default();
     if let Some(live) = find_name(&apply.rows, &spec.name)?.filter(|task| !is_ended(task)) {
         let untraced = |mut spec: TaskSpec| {
@@ -146,45 +142,40 @@ fn submit_spec(
         let why = match live.spec.map(untraced) == Some(untraced(spec.clone())) {
             _ if is_strict && live.stop_wanted => frozen::task::IS_STOPPING,
             true if !is_strict || live.options == options => {
-                return Ok(Ok(v1::SubmitTaskReply { id: live.id, name: spec.name, created: false }));
+                return Ok(v1::SubmitTaskReply { id: live.id, name: spec.name, created: false });
             }
             _ => frozen::task::HAS_OTHER_SPEC,
         };
         let text = frozen::task::name_taken(&spec.name, live.id, why);
-        return Ok(Err(Reject::Conflict(text)));
+        return conflict(text);
     }
     if !may_create(&apply.head) {
         let limit = live_max(&apply.head);
-        return Ok(Err(Reject::LimitReached { what: frozen::limit::UNENDED_TASKS.into(), limit }));
+        return Err(Reject::LimitReached { what: frozen::limit::UNENDED_TASKS.into(), limit }.into());
     }
     if rows::namespace::split(&spec.name).1.is_empty() {
         spec.name += &given_name(next_id(apply));
     }
     let name = spec.name.clone();
     let id = create(apply, Task { spec: Some(spec), options, ..Task::default() })?;
-    Ok(Ok(v1::SubmitTaskReply { id: id.0, name, created: true }))
+    Ok(v1::SubmitTaskReply { id: id.0, name, created: true })
 }
 
-pub(crate) fn submit_with(
-    apply: &mut Apply<'_>,
-    request: &v1::SubmitWith,
-) -> Result<Result<v1::SubmitTaskReply, Reject>, Fault> {
-    if let Err(reject) = check_with(request) {
-        return Ok(Err(reject));
-    }
+pub(crate) fn submit_with(apply: &mut Apply<'_>, request: &v1::SubmitWith) -> Result<v1::SubmitTaskReply, ApplyError> {
+    check_with(request)?;
     let now = calendar::retention_now(&apply.head).0;
     let once = once_key(request.spec.as_ref().map_or("", |spec| &spec.name), &request.once);
     if let Some(row) = find_once(&apply.rows, &once, WallTime(now))? {
-        return Ok(Ok(v1::SubmitTaskReply { id: row.task, name: row.name, created: false }));
+        return Ok(v1::SubmitTaskReply { id: row.task, name: row.name, created: false });
     }
     let bytes = request.input.len() as u64;
     if apply.head.inputs_bytes + bytes > INPUTS_BYTES_MAX {
-        return Ok(Err(Reject::LimitReached { what: frozen::limit::INPUT_BYTES.into(), limit: INPUTS_BYTES_MAX }));
+        return Err(Reject::LimitReached { what: frozen::limit::INPUT_BYTES.into(), limit: INPUTS_BYTES_MAX }.into());
     }
     let options = v1::TaskOptions { has_input: bytes > 0, ..request.options.clone().unwrap_or_default() };
     let options = (options != v1::TaskOptions::default()).then_some(options);
-    let submitted = submit_spec(apply, request.spec.as_ref(), options)?;
-    let Ok(reply) = submitted else { return Ok(submitted) };
+    let reply = submit_spec(apply, request.spec.as_ref(), options)?;
+
     if reply.created && bytes > 0 {
         apply.head.inputs_bytes += bytes;
         account::add_to_namespace(apply, rows::namespace::of(&reply.name), Delta::input(bytes))?;
@@ -193,7 +184,7 @@ pub(crate) fn submit_with(
     if !request.once.is_empty() {
         note_once(apply, &once, &reply, now)?;
     }
-    Ok(Ok(reply))
+    Ok(reply)
 }
 
 /// Records a submission under its idempotency key, and deletes expired and excess keys.
@@ -238,9 +229,9 @@ pub(crate) fn create(apply: &mut Apply<'_>, task: Task) -> Result<TaskId, Fault>
     Ok(id)
 }
 
-pub(crate) fn stop(apply: &mut Apply<'_>, id: TaskId) -> Result<Result<v1::StopTaskReply, Reject>, Fault> {
+pub(crate) fn stop(apply: &mut Apply<'_>, id: TaskId) -> Result<v1::StopTaskReply, ApplyError> {
     let Some(mut task) = find(&apply.rows, id)? else {
-        return Ok(Err(Reject::NotFound(frozen::noun::task(id))));
+        return Err(Reject::NotFound(frozen::noun::task(id)).into());
     };
     if !is_ended(&task) {
         task.stop_wanted = true;
@@ -249,7 +240,7 @@ pub(crate) fn stop(apply: &mut Apply<'_>, id: TaskId) -> Result<Result<v1::StopT
             _ => service::write(apply, &task)?,
         }
     }
-    Ok(Ok(v1::StopTaskReply { phase: task.phase }))
+    Ok(v1::StopTaskReply { phase: task.phase })
 }
 
 /// Begins an attempt on a worker that [has room](room::has_room) for it.
@@ -270,25 +261,20 @@ pub(crate) fn begin_attempt(apply: &mut Apply<'_>, task: &mut Task, id: NodeId) 
     go(apply, task, Some(TaskPhase::Pending), TaskPhase::Assigned)
 }
 
-pub(crate) fn report(
-    apply: &mut Apply<'_>,
-    report: &v1::ReportAttempt,
-) -> Result<Result<v1::ReportAttemptReply, Reject>, Fault> {
-    if let Err(reject) = check_exit(report.exit.as_ref()) {
-        return Ok(Err(reject));
-    }
+pub(crate) fn report(apply: &mut Apply<'_>, report: &v1::ReportAttempt) -> Result<v1::ReportAttemptReply, ApplyError> {
+    check_exit(report.exit.as_ref())?;
     let token = Token(report.token);
     let task = find(&apply.rows, TaskId(report.task))?;
     let Some(mut task) = task.filter(|task| current(task).is_some_and(|attempt| attempt.token == token.0)) else {
         sometimes!("a report named an attempt that is over");
-        return Ok(Err(Reject::Fenced(token)));
+        return Err(Reject::Fenced(token).into());
     };
     if apply.has(format::BOUNDED) && report.epoch > 0 {
         let worker = current(&task).map_or(0, |attempt| attempt.worker);
         if worker::find(&apply.rows, NodeId(worker))?.is_some_and(|worker| worker.epoch != report.epoch) {
             // The stale report may say that the attempt did not start, although it may have started since.
             sometimes!("a report came late, from another life of its worker");
-            return Ok(Err(Reject::Conflict(frozen::task::other_lease(worker))));
+            return conflict(frozen::task::other_lease(worker));
         }
     }
     match &report.exit {
@@ -307,7 +293,7 @@ pub(crate) fn report(
         }
         None => {}
     }
-    Ok(Ok(v1::ReportAttemptReply { phase: task.phase }))
+    Ok(v1::ReportAttemptReply { phase: task.phase })
 }
 
 /// Ends as lost an attempt that outlived its worker's lease, once it has certainly stopped.

@@ -24,6 +24,7 @@ use cairn_model::time::ClusterTime;
 
 use crate::apply::volume::{self, drain};
 use crate::apply::{Apply, disconnect, event, save, service};
+use crate::error::{ApplyError, catch, conflict};
 use crate::rows::feed::Change;
 use crate::rows::worker::{find, is_due, is_expired, is_legal, since_renewal};
 use crate::rows::{self, credential, member, task, vm};
@@ -38,10 +39,10 @@ fn go(apply: &mut Apply<'_>, worker: &mut Worker, from: Option<WorkerStatus>, to
 }
 
 /// Loads a worker for a request under its lease. Rejects if the worker is offline, or `epoch` is not its current one.
-fn under_lease(apply: &Apply<'_>, id: NodeId, epoch: Option<u64>) -> Result<Result<Worker, Reject>, Fault> {
+fn under_lease(apply: &Apply<'_>, id: NodeId, epoch: Option<u64>) -> Result<Worker, ApplyError> {
     let worker = find(&apply.rows, id)?;
     let live = |worker: &Worker| worker.status() != WorkerStatus::Offline && epoch.is_none_or(|e| e == worker.epoch);
-    Ok(worker.filter(live).ok_or(Reject::WorkerOffline(id)))
+    Ok(worker.filter(live).ok_or(Reject::WorkerOffline(id))?)
 }
 
 /// Renews a worker's lease. A nonzero `keep_ms` requests a longer lease that spans a restart. Ordinary renewals do not
@@ -55,15 +56,10 @@ fn lease(apply: &Apply<'_>, worker: &mut Worker, keep_ms: u64) -> v1::WorkerLeas
     v1::WorkerLease { epoch: worker.epoch, lease_ms, discard: worker.discard.clone() }
 }
 
-pub(crate) fn register(
-    apply: &mut Apply<'_>,
-    request: &v1::RegisterWorker,
-) -> Result<Result<v1::WorkerLease, Reject>, Fault> {
-    if let Err(reject) = check_features(&request.features) {
-        return Ok(Err(reject));
-    }
+pub(crate) fn register(apply: &mut Apply<'_>, request: &v1::RegisterWorker) -> Result<v1::WorkerLease, ApplyError> {
+    check_features(&request.features)?;
     if !member::is_live(&apply.rows, NodeId(request.worker))? {
-        return Ok(Err(Reject::NotFound(frozen::noun::member(request.worker))));
+        return Err(Reject::NotFound(frozen::noun::member(request.worker)).into());
     }
     let found = find(&apply.rows, NodeId(request.worker))?;
     let from = found.as_ref().map(Worker::status);
@@ -98,38 +94,30 @@ pub(crate) fn register(
     if was_silent {
         service::on_heard(apply, NodeId(worker.id))?;
     }
-    Ok(Ok(lease))
+    Ok(lease)
 }
 
-pub(crate) fn renew(
-    apply: &mut Apply<'_>,
-    request: &v1::RenewWorker,
-) -> Result<Result<v1::WorkerLease, Reject>, Fault> {
-    match under_lease(apply, NodeId(request.worker), Some(request.epoch))? {
-        // A member that was paused forwards old renewals, perhaps after their worker has died.
-        Ok(worker) if (1..worker.renewal).contains(&request.number) => {
-            Ok(Err(Reject::Conflict(frozen::task::later_renewal(worker.id))))
-        }
-        Ok(mut worker) => {
-            if apply.has(format::ROLLOUTS) {
-                worker.renewal = worker.renewal.max(request.number);
-            }
-            if apply.has(format::BOUNDED)
-                && let Some(registered) = request.registered.as_ref()
-            {
-                note(apply, &mut worker, registered)?;
-            }
-            let mut lease = lease(apply, &mut worker, request.keep_ms);
-            let was_silent = std::mem::take(&mut worker.was_silent);
-            save::worker(apply, &worker)?;
-            volume::on_heard(apply, &worker, &mut lease)?;
-            if was_silent {
-                service::on_heard(apply, NodeId(worker.id))?;
-            }
-            Ok(Ok(lease))
-        }
-        Err(reject) => Ok(Err(reject)),
+pub(crate) fn renew(apply: &mut Apply<'_>, request: &v1::RenewWorker) -> Result<v1::WorkerLease, ApplyError> {
+    let mut worker = under_lease(apply, NodeId(request.worker), Some(request.epoch))?;
+    if (1..worker.renewal).contains(&request.number) {
+        return conflict(frozen::task::later_renewal(worker.id));
     }
+    if apply.has(format::ROLLOUTS) {
+        worker.renewal = worker.renewal.max(request.number);
+    }
+    if apply.has(format::BOUNDED)
+        && let Some(registered) = request.registered.as_ref()
+    {
+        note(apply, &mut worker, registered)?;
+    }
+    let mut lease = lease(apply, &mut worker, request.keep_ms);
+    let was_silent = std::mem::take(&mut worker.was_silent);
+    save::worker(apply, &worker)?;
+    volume::on_heard(apply, &worker, &mut lease)?;
+    if was_silent {
+        service::on_heard(apply, NodeId(worker.id))?;
+    }
+    Ok(lease)
 }
 
 /// Applies renewals that a member has gathered. The command is that member's, so a credential that was revoked
@@ -142,7 +130,7 @@ pub(crate) fn renew_many(apply: &mut Apply<'_>, request: &v1::RenewWorkers) -> R
             None => false,
         };
         let one = v1::RenewWorker { worker, epoch, number, registered: None, keep_ms: 0 };
-        renewed.push(is_allowed && renew(apply, &one)?.is_ok());
+        renewed.push(is_allowed && catch(renew(apply, &one))?.is_ok());
     }
     Ok(v1::RenewWorkersReply { renewed })
 }
@@ -187,29 +175,26 @@ fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) -
     Ok(())
 }
 
-pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<(), ApplyError> {
     let id = NodeId(request.worker);
     if request.wish && apply.has(format::MOVES) && request.status() != WorkerStatus::Offline {
         return wish(apply, request);
     }
-    let mut worker = match under_lease(apply, id, None)? {
-        Ok(worker) => worker,
-        Err(reject) => return Ok(Err(reject)),
-    };
+    let mut worker = under_lease(apply, id, None)?;
     if apply.has(format::BOUNDED) && !request.wish && ![0, request.life].contains(&worker.life) {
         sometimes!("what a worker had said in another life came late");
-        return Ok(Err(Reject::Conflict(frozen::task::other_life(id))));
+        return conflict(frozen::task::other_life(id));
     }
     let from = worker.status();
     let to = request.status();
     if !is_legal(Some(from), to) {
         let why = frozen::task::status_invalid(request.status);
-        return Ok(Err(Reject::Invalid { field: "status".into(), why }));
+        return Err(Reject::Invalid { field: "status".into(), why }.into());
     }
     if to == WorkerStatus::Offline {
         for task in task::ids_of_worker(&apply.rows, id)? {
             if !task::find(&apply.rows, task)?.is_some_and(|task| rows::service::lasts(&task)) {
-                return Ok(Err(Reject::Conflict(frozen::task::worker_has_tasks(id))));
+                return conflict(frozen::task::worker_has_tasks(id));
             }
         }
         worker.away_ms = request.away_ms.min(WORKER_AWAY.as_millis() as u64);
@@ -223,20 +208,20 @@ pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -
         worker.drain_wanted = to == WorkerStatus::Draining;
     }
     go(apply, &mut worker, Some(from), to)?;
-    Ok(Ok(()))
+    Ok(())
 }
 
 /// Drains or resumes a worker. One that is offline has that status when it registers again.
-fn wish(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<Result<(), Reject>, Fault> {
+fn wish(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<(), ApplyError> {
     let id = NodeId(request.worker);
     let to = request.status();
     let is_member = member::is_live(&apply.rows, id)?;
     let Some(mut worker) = find(&apply.rows, id)?.filter(|it| is_member || it.status() != WorkerStatus::Offline) else {
-        return Ok(Err(Reject::WorkerOffline(id)));
+        return Err(Reject::WorkerOffline(id).into());
     };
     if to == WorkerStatus::Unspecified {
         let why = frozen::task::status_invalid(request.status);
-        return Ok(Err(Reject::Invalid { field: "status".into(), why }));
+        return Err(Reject::Invalid { field: "status".into(), why }.into());
     }
     worker.drain_wanted = to == WorkerStatus::Draining;
     if !worker.drain_wanted {
@@ -252,7 +237,7 @@ fn wish(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<Result<(
     if !worker.drain_wanted {
         drain::on_resumed(apply, id)?;
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 pub(crate) fn expire(apply: &mut Apply<'_>, workers: &[u64]) -> Result<u64, Fault> {

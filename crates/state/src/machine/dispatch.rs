@@ -6,7 +6,6 @@ use cairn_model::ids::{SessionId, TaskId};
 use cairn_model::limits::REFUSAL_BYTES_MAX;
 use cairn_model::proto::v1::{self, command, reply};
 use cairn_model::rules::format;
-use cairn_model::rules::kv::NoAnswer;
 use cairn_model::wire::Wire as _;
 
 use super::meter::{self, Meter};
@@ -19,8 +18,9 @@ use crate::apply::{
     service, suspicion, task, tuple, upgrade, volume, worker,
 };
 use crate::command::{is_put_off, refusal, shorten_refusal};
+use crate::error::ApplyError;
 use crate::rows::credential;
-use crate::wording::{Refusal, word_reply};
+use crate::wording::word_reply;
 
 /// Applies one command and returns the encoded reply.
 ///
@@ -108,69 +108,59 @@ fn run(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -> Result<v1::Re
 }
 
 pub(crate) fn run_one(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -> Result<v1::Reply, Fault> {
-    if let Err(reject) = access::admit(apply, user, kind)? {
+    match admit(apply, user, kind).and_then(|()| run_admitted(apply, user, kind)) {
+        Ok(kind) => Ok(v1::Reply { kind: Some(kind) }),
+        Err(error) => error.into_reply(apply.head.format),
+    }
+}
+
+/// The checks that all commands share.
+fn admit(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -> Result<(), ApplyError> {
+    if let Err(error) = access::admit(apply, user, kind) {
         sometimes!("a user was refused what it may not do");
-        return Ok(refusal(&reject));
+        return Err(error);
     }
     if let Some(reject) = alarm::refusal(&apply.head, kind) {
         sometimes!("an alarm kept something from being done");
-        return Ok(refusal(&reject.into()));
+        return Err(reject.into());
     }
-    if let Some(reject) = damage::refusal(apply, kind)? {
-        return Ok(refusal(&reject));
-    }
-    if let Some(refusal) = deploy::refusal(apply, kind)? {
-        return Ok(refusal.stored(apply.head.format));
-    }
-    if let Some(refusal) = route::refusal(apply, user, kind)? {
-        return Ok(refusal.stored(apply.head.format));
-    }
-    Ok(match run_admitted(apply, user, kind)? {
-        Ok(kind) => v1::Reply { kind: Some(kind) },
-        Err(refusal) => refusal.stored(apply.head.format),
-    })
-}
-
-/// A command's reply, or why it is refused.
-type Answer<'a> = Result<reply::Kind, Refusal<'a>>;
-
-fn answer<'a, T>(result: Result<T, impl Into<Refusal<'a>>>, kind: fn(T) -> reply::Kind) -> Answer<'a> {
-    match result {
-        Ok(reply) => Ok(kind(reply)),
-        Err(refusal) => Err(refusal.into()),
-    }
+    damage::admit(apply, kind)?;
+    deploy::admit(apply, kind)?;
+    route::admit(apply, user, kind)
 }
 
 /// Hands a command to its domain.
-fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) -> Result<Answer<'a>, Fault> {
+fn run_admitted(apply: &mut Apply<'_>, user: &str, kind: &command::Kind) -> Result<reply::Kind, ApplyError> {
+    use command::Kind as Command;
+    use reply::Kind as Reply;
     Ok(match kind {
-        command::Kind::Put(put) => answer(kv::put(apply, put)?, reply::Kind::Put),
-        command::Kind::DeleteRange(delete) => answer(kv::delete_range(apply, delete)?, reply::Kind::DeleteRange),
-        command::Kind::Txn(txn) => answer(kv::txn(apply, txn)?, reply::Kind::Txn),
-        command::Kind::Compact(compact) => answer(kv::compact(apply, compact)?, reply::Kind::Compact),
-        command::Kind::SweepVersions(sweep) => {
-            Ok(reply::Kind::SweepVersions(v1::SweepVersionsReply { swept: kv::sweep(apply, sweep)? }))
+        Command::Put(put) => Reply::Put(kv::put(apply, put)?),
+        Command::DeleteRange(delete) => Reply::DeleteRange(kv::delete_range(apply, delete)?),
+        Command::Txn(txn) => Reply::Txn(kv::txn(apply, txn)?),
+        Command::Compact(compact) => Reply::Compact(kv::compact(apply, compact)?),
+        Command::SweepVersions(sweep) => {
+            Reply::SweepVersions(v1::SweepVersionsReply { swept: kv::sweep(apply, sweep)? })
         }
-        command::Kind::LeaseGrant(grant) => answer(lease::grant(apply, grant)?, reply::Kind::LeaseGrant),
-        command::Kind::LeaseRevoke(revoke) => answer(lease::revoke(apply, revoke)?, reply::Kind::LeaseRevoke),
-        command::Kind::LeaseKeepAlive(keep) => Ok(reply::Kind::LeaseKeepAlive(lease::keep_alive(apply, keep)?)),
-        command::Kind::ExpireLeases(expire) => {
+        Command::LeaseGrant(grant) => Reply::LeaseGrant(lease::grant(apply, grant)?),
+        Command::LeaseRevoke(revoke) => Reply::LeaseRevoke(lease::revoke(apply, revoke)?),
+        Command::LeaseKeepAlive(keep) => Reply::LeaseKeepAlive(lease::keep_alive(apply, keep)?),
+        Command::ExpireLeases(expire) => {
             let expired = lease::expire(apply, expire)?;
-            Ok(reply::Kind::ExpireLeases(v1::ExpireLeasesReply { expired }))
+            Reply::ExpireLeases(v1::ExpireLeasesReply { expired })
         }
-        command::Kind::Alarm(request) => answer(alarm::change(apply, request)?, reply::Kind::Alarm),
-        command::Kind::ChangeAuth(change) => answer(auth::change(apply, change)?, reply::Kind::ChangeAuth),
-        command::Kind::ChangeAccess(change) => answer(access::change(apply, change)?, reply::Kind::ChangeAccess),
-        command::Kind::SetCredentialKey(set) => {
+        Command::Alarm(request) => Reply::Alarm(alarm::change(apply, request)?),
+        Command::ChangeAuth(change) => Reply::ChangeAuth(auth::change(apply, change)?),
+        Command::ChangeAccess(change) => Reply::ChangeAccess(access::change(apply, change)?),
+        Command::SetCredentialKey(set) => {
             apply::credential::set_key(apply, set)?;
-            Ok(reply::Kind::SetCredentialKey(v1::SetCredentialKeyReply {}))
+            Reply::SetCredentialKey(v1::SetCredentialKeyReply {})
         }
-        command::Kind::RecordAudit(record) => {
+        Command::RecordAudit(record) => {
             audit::append(apply, record)?;
-            Ok(reply::Kind::RecordAudit(v1::RecordAuditReply {}))
+            Reply::RecordAudit(v1::RecordAuditReply {})
         }
-        command::Kind::RaiseFormat(raise) => Ok(reply::Kind::RaiseFormat(upgrade::raise(apply, raise)?)),
-        command::Kind::SetCalendar(set) => {
+        Command::RaiseFormat(raise) => Reply::RaiseFormat(upgrade::raise(apply, raise)?),
+        Command::SetCalendar(set) => {
             let debt_ms = apply.head.calendar_debt_ms;
             let (reply, back) = calendar::set(apply, set);
             if !back.is_zero() {
@@ -178,107 +168,93 @@ fn run_admitted<'a>(apply: &mut Apply<'_>, user: &str, kind: &'a command::Kind) 
             } else if let repaid_ms @ 1.. = debt_ms.saturating_sub(apply.head.calendar_debt_ms) {
                 job::go_forward(apply, repaid_ms)?;
             }
-            Ok(reply::Kind::SetCalendar(reply))
+            Reply::SetCalendar(reply)
         }
-        command::Kind::PutJob(put) => answer(job::put(apply, put)?, reply::Kind::PutJob),
-        command::Kind::RevertJob(revert) => answer(job::revert(apply, revert)?, reply::Kind::PutJob),
-        command::Kind::StopJob(stop) => answer(job::stop(apply, stop)?, reply::Kind::StopJob),
-        command::Kind::StartJobRun(start) => {
-            Ok(reply::Kind::StartJobRun(v1::StartJobRunReply { run: job::start_run(apply, start)? }))
+        Command::PutJob(put) => Reply::PutJob(job::put(apply, put)?),
+        Command::RevertJob(revert) => Reply::PutJob(job::revert(apply, revert)?),
+        Command::StopJob(stop) => Reply::StopJob(job::stop(apply, stop)?),
+        Command::StartJobRun(start) => Reply::StartJobRun(v1::StartJobRunReply { run: job::start_run(apply, start)? }),
+        Command::ReportHealth(report) => Reply::ReportHealth(service::report_health(apply, report)?),
+        Command::ChangeInstances(change) => {
+            Reply::ChangeInstances(v1::ChangeInstancesReply { done: service::change(apply, change)? })
         }
-        command::Kind::ReportHealth(report) => {
-            answer(service::report_health(apply, report)?, reply::Kind::ReportHealth)
-        }
-        command::Kind::ChangeInstances(change) => {
-            Ok(reply::Kind::ChangeInstances(v1::ChangeInstancesReply { done: service::change(apply, change)? }))
-        }
-        command::Kind::ChangeRun(change)
+        Command::ChangeRun(change)
             if let Some(v1::change_run::Change::Resume(v1::ResumeRun { version: Some(version), .. })) =
                 change.change =>
         {
-            answer(workflow::move_to_version(apply, change, version, user)?, reply::Kind::ChangeRun)
+            Reply::ChangeRun(workflow::move_to_version(apply, change, version, user)?)
         }
-        command::Kind::ChangeRun(change) => answer(workflow::change(apply, change, user)?, reply::Kind::ChangeRun),
-        command::Kind::KeepHost(keep) => answer(workflow::keep_host(apply, keep, user)?, reply::Kind::KeepHost),
-        command::Kind::RecordRuns(record) => answer(workflow::record(apply, record, user)?, reply::Kind::RecordRuns),
-        command::Kind::ConfigureWorkflow(configure) => {
-            answer(workflow::configure(apply, configure, user)?, reply::Kind::ConfigureWorkflow)
+        Command::ChangeRun(change) => Reply::ChangeRun(workflow::change(apply, change, user)?),
+        Command::KeepHost(keep) => Reply::KeepHost(workflow::keep_host(apply, keep, user)?),
+        Command::RecordRuns(record) => Reply::RecordRuns(workflow::record(apply, record, user)?),
+        Command::ConfigureWorkflow(configure) => Reply::ConfigureWorkflow(workflow::configure(apply, configure, user)?),
+        Command::ChangeDeployment(change) => Reply::ChangeDeployment(object::change_deployment(apply, change)?),
+        Command::Invoke(it) => Reply::Invoke(object::invoke_from_outside(apply, it, user)?),
+        Command::SignalInvocation(it) => Reply::SignalInvocation(object::signal_from_outside(apply, it, user)?),
+        Command::TurnRuns(_) => Reply::TurnRuns(v1::TurnRunsReply { done: workflow::turn(apply)? }),
+        Command::ChangeActors(change) => Reply::ChangeActors(actor::change(apply, change, user)?),
+        Command::ChangeTuples(change) => Reply::ChangeTuples(tuple::change(apply, change, user)?),
+        Command::ReserveBlob(it) => Reply::ReserveBlob(blobs::reserve(apply, it, user)?),
+        Command::ChangeSecret(it) => Reply::ChangeSecret(secret::change(apply, it)?),
+        Command::DeclareDead(it) => Reply::DeclareDead(disconnect::declare_dead(apply, it)?),
+        Command::Repair(it) => Reply::Repair(repair::repair(apply, it)?),
+        Command::NoteLeader(it) => Reply::NoteLeader(event::note_leader(apply, it)?),
+        Command::ExpireTuples(_) => Reply::ExpireTuples(tuple::expire(apply)?),
+        Command::EnableExecutor(enable) => Reply::EnableExecutor(executor::enable(apply, enable)?),
+        Command::RunExecutor(request) => Reply::RunExecutor(executor::run(apply, request, user)?),
+        Command::OrderVolume(order) => Reply::OrderVolume(volume::order(apply, order)?),
+        Command::ReportVolumes(report) => Reply::ReportVolumes(volume::report(apply, report)?),
+        Command::DecideCopy(decide) => Reply::DecideCopy(volume::decide(apply, decide)?),
+        Command::ChangeNetwork(change) => Reply::ChangeNetwork(network::change(apply, change)?),
+        Command::PutProject(it) => Reply::PutProject(project::put(apply, it)?),
+        Command::ChangeDeploy(it) => Reply::ChangeDeploy(deploy::change(apply, user, it)?),
+        Command::ReportTrial(it) => Reply::ReportTrial(service::trial::report(apply, it)?),
+        Command::SetSuspicions(it) => Reply::SetSuspicions(suspicion::set(apply, it)?),
+        Command::AllowPath(it) => Reply::AllowPath(host_path::allow(apply, it)?),
+        Command::ChangeRoutes(it) => Reply::ChangeRoutes(route::change(apply, user, it)?),
+        Command::PutOrder(it) => Reply::PutOrder(route::put_order(apply, it)?),
+        Command::NoteProblems(it) => Reply::ProblemLog(problem::note(apply, it)?),
+        Command::NoteDelivery(it) => Reply::ProblemLog(problem::note_delivery(apply, it)?),
+        Command::SetWebhook(it) => Reply::ProblemLog(problem::set_webhook(apply, it)?),
+        Command::RunBackup(it) => Reply::RunBackup(volume::backups::run(apply, it)?),
+        Command::ScheduleBackup(it) => Reply::RunBackup(volume::backups::schedule(apply, it)?),
+        Command::ReportBackup(it) => Reply::ReportBackup(volume::backups::report(apply, it)?),
+        Command::MaintainRepository(it) => Reply::RunBackup(volume::maintenance::run(apply, it)?),
+        Command::ScheduleMaintenance(it) => Reply::RunBackup(volume::maintenance::schedule(apply, it)?),
+        Command::ReportReturn(it) => Reply::Restore(restore::report(apply, it)?),
+        Command::ChangeRestore(it) => Reply::Restore(restore::change(apply, it)?),
+        Command::DeleteVolume(delete) => Reply::DeleteVolume(volume::delete(apply, delete)?),
+        Command::ControlJob(control) => Reply::ControlJob(job::control(apply, control)?),
+        Command::ReportAway(report) => Reply::ReportAway(service::report_away(apply, report)?),
+        Command::OpenSession(open) => Reply::OpenSession(session::open(apply, open, user)?),
+        Command::KeepSession(_) => Reply::KeepSession(v1::KeepSessionReply {}),
+        Command::CloseSession(close) => {
+            session::close(apply, SessionId(close.session), user)?;
+            Reply::CloseSession(v1::CloseSessionReply {})
         }
-        command::Kind::ChangeDeployment(change) => {
-            answer(object::change_deployment(apply, change)?, reply::Kind::ChangeDeployment)
-        }
-        command::Kind::Invoke(it) => answer(object::invoke_from_outside(apply, it, user)?, reply::Kind::Invoke),
-        command::Kind::SignalInvocation(it) => {
-            answer(object::signal_from_outside(apply, it, user)?, reply::Kind::SignalInvocation)
-        }
-        command::Kind::TurnRuns(_) => Ok(reply::Kind::TurnRuns(v1::TurnRunsReply { done: workflow::turn(apply)? })),
-        command::Kind::ChangeActors(change) => {
-            answer(NoAnswer::in_apply(actor::change(apply, change, user))?, reply::Kind::ChangeActors)
-        }
-        command::Kind::ChangeTuples(change) => {
-            answer(NoAnswer::in_apply(tuple::change(apply, change, user))?, reply::Kind::ChangeTuples)
-        }
-        command::Kind::ReserveBlob(it) => answer(blobs::reserve(apply, it, user)?, reply::Kind::ReserveBlob),
-        command::Kind::ChangeSecret(it) => answer(secret::change(apply, it)?, reply::Kind::ChangeSecret),
-        command::Kind::DeclareDead(it) => answer(disconnect::declare_dead(apply, it)?, reply::Kind::DeclareDead),
-        command::Kind::Repair(it) => answer(repair::repair(apply, it)?, reply::Kind::Repair),
-        command::Kind::NoteLeader(it) => Ok(reply::Kind::NoteLeader(event::note_leader(apply, it)?)),
-        command::Kind::ExpireTuples(_) => Ok(reply::Kind::ExpireTuples(tuple::expire(apply)?)),
-        command::Kind::EnableExecutor(enable) => answer(executor::enable(apply, enable)?, reply::Kind::EnableExecutor),
-        command::Kind::RunExecutor(request) => {
-            answer(NoAnswer::in_apply(executor::run(apply, request, user))?, reply::Kind::RunExecutor)
-        }
-        command::Kind::OrderVolume(order) => answer(volume::order(apply, order)?, reply::Kind::OrderVolume),
-        command::Kind::ReportVolumes(report) => answer(volume::report(apply, report)?, reply::Kind::ReportVolumes),
-        command::Kind::DecideCopy(decide) => answer(volume::decide(apply, decide)?, reply::Kind::DecideCopy),
-        command::Kind::ChangeNetwork(change) => answer(network::change(apply, change)?, reply::Kind::ChangeNetwork),
-        command::Kind::PutProject(it) => answer(project::put(apply, it)?, reply::Kind::PutProject),
-        command::Kind::ChangeDeploy(it) => answer(deploy::change(apply, user, it)?, reply::Kind::ChangeDeploy),
-        command::Kind::ReportTrial(it) => Ok(reply::Kind::ReportTrial(service::trial::report(apply, it)?)),
-        command::Kind::SetSuspicions(it) => Ok(reply::Kind::SetSuspicions(suspicion::set(apply, it)?)),
-        command::Kind::AllowPath(it) => answer(host_path::allow(apply, it)?, reply::Kind::AllowPath),
-        command::Kind::ChangeRoutes(it) => answer(route::change(apply, user, it)?, reply::Kind::ChangeRoutes),
-        command::Kind::PutOrder(it) => answer(route::put_order(apply, it)?, reply::Kind::PutOrder),
-        command::Kind::NoteProblems(it) => Ok(reply::Kind::ProblemLog(problem::note(apply, it)?)),
-        command::Kind::NoteDelivery(it) => Ok(reply::Kind::ProblemLog(problem::note_delivery(apply, it)?)),
-        command::Kind::SetWebhook(it) => Ok(reply::Kind::ProblemLog(problem::set_webhook(apply, it)?)),
-        command::Kind::RunBackup(it) => answer(volume::backups::run(apply, it)?, reply::Kind::RunBackup),
-        command::Kind::ScheduleBackup(it) => Ok(reply::Kind::RunBackup(volume::backups::schedule(apply, it)?)),
-        command::Kind::ReportBackup(it) => answer(volume::backups::report(apply, it)?, reply::Kind::ReportBackup),
-        command::Kind::MaintainRepository(it) => answer(volume::maintenance::run(apply, it)?, reply::Kind::RunBackup),
-        command::Kind::ScheduleMaintenance(it) => Ok(reply::Kind::RunBackup(volume::maintenance::schedule(apply, it)?)),
-        command::Kind::ReportReturn(it) => answer(restore::report(apply, it)?, reply::Kind::Restore),
-        command::Kind::ChangeRestore(it) => answer(restore::change(apply, it)?, reply::Kind::Restore),
-        command::Kind::DeleteVolume(delete) => answer(volume::delete(apply, delete)?, reply::Kind::DeleteVolume),
-        command::Kind::ControlJob(control) => answer(job::control(apply, control)?, reply::Kind::ControlJob),
-        command::Kind::ReportAway(report) => answer(service::report_away(apply, report)?, reply::Kind::ReportAway),
-        command::Kind::OpenSession(open) => answer(session::open(apply, open, user)?, reply::Kind::OpenSession),
-        command::Kind::KeepSession(_) => Ok(reply::Kind::KeepSession(v1::KeepSessionReply {})),
-        command::Kind::CloseSession(close) => answer(session::close(apply, SessionId(close.session), user)?, |()| {
-            reply::Kind::CloseSession(v1::CloseSessionReply {})
-        }),
-        command::Kind::ExpireSessions(expire) => {
+        Command::ExpireSessions(expire) => {
             let expired = session::expire(apply, &expire.sessions)?;
-            Ok(reply::Kind::ExpireSessions(v1::ExpireSessionsReply { expired }))
+            Reply::ExpireSessions(v1::ExpireSessionsReply { expired })
         }
-        command::Kind::SubmitTask(submit) => answer(task::submit(apply, submit)?, reply::Kind::SubmitTask),
-        command::Kind::SubmitWith(submit) => answer(task::submit_with(apply, submit)?, reply::Kind::SubmitTask),
-        command::Kind::StopTask(stop) => answer(task::stop(apply, TaskId(stop.id))?, reply::Kind::StopTask),
-        command::Kind::AssignTasks(assign) => {
+        Command::SubmitTask(submit) => Reply::SubmitTask(task::submit(apply, submit)?),
+        Command::SubmitWith(submit) => Reply::SubmitTask(task::submit_with(apply, submit)?),
+        Command::StopTask(stop) => Reply::StopTask(task::stop(apply, TaskId(stop.id))?),
+        Command::AssignTasks(assign) => {
             let assigned = assign::apply(apply, assign)?;
-            Ok(reply::Kind::AssignTasks(v1::AssignTasksReply { assigned }))
+            Reply::AssignTasks(v1::AssignTasksReply { assigned })
         }
-        command::Kind::ReportAttempt(report) => answer(task::report(apply, report)?, reply::Kind::ReportAttempt),
-        command::Kind::RegisterWorker(register) => answer(worker::register(apply, register)?, reply::Kind::WorkerLease),
-        command::Kind::RenewWorker(renew) => answer(worker::renew(apply, renew)?, reply::Kind::WorkerLease),
-        command::Kind::RenewWorkers(renew) => Ok(reply::Kind::RenewWorkers(worker::renew_many(apply, renew)?)),
-        command::Kind::SetWorkerStatus(set) => {
-            answer(worker::set_status(apply, set)?, |()| reply::Kind::SetWorkerStatus(v1::SetWorkerStatusReply {}))
+        Command::ReportAttempt(report) => Reply::ReportAttempt(task::report(apply, report)?),
+        Command::RegisterWorker(register) => Reply::WorkerLease(worker::register(apply, register)?),
+        Command::RenewWorker(renew) => Reply::WorkerLease(worker::renew(apply, renew)?),
+        Command::RenewWorkers(renew) => Reply::RenewWorkers(worker::renew_many(apply, renew)?),
+        Command::SetWorkerStatus(set) => {
+            worker::set_status(apply, set)?;
+            Reply::SetWorkerStatus(v1::SetWorkerStatusReply {})
         }
-        command::Kind::ExpireWorkers(expire) => {
+        Command::ExpireWorkers(expire) => {
             let expired = worker::expire(apply, &expire.workers)?;
-            Ok(reply::Kind::ExpireWorkers(v1::ExpireWorkersReply { expired }))
+            Reply::ExpireWorkers(v1::ExpireWorkersReply { expired })
         }
-        command::Kind::Batch(_) => return Err(Fault::new("the log holds a batch in a batch, which no member lets in")),
+        Command::Batch(_) => return Err(Fault::new("the log holds a batch in a batch, which no member lets in").into()),
     })
 }

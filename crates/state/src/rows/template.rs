@@ -10,6 +10,7 @@ use cairn_model::rules::kv::NoAnswer;
 pub use cairn_model::rules::template::{of, restarted_by};
 use cairn_model::table::Read;
 
+use crate::error::ApplyError;
 use crate::rows::kv::Store;
 use crate::rows::secret::{Open, Opened};
 use crate::rows::view::View;
@@ -17,7 +18,7 @@ use crate::rows::{job, namespace, publish};
 use crate::wording::frozen;
 
 /// Refuses a service whose restarts would cause further restarts of itself, directly or through other services.
-pub fn check_cycles(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
+pub fn check_cycles(rows: &impl Read, spec: &JobSpec) -> Result<(), ApplyError> {
     // Each name comes with the service that reads it.
     let mut open: Vec<(String, String)> = restarted_by(spec).into_iter().map(|it| (it, spec.name.clone())).collect();
     let mut seen = BTreeSet::new();
@@ -29,7 +30,7 @@ pub fn check_cycles(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Rejec
                 frozen::job::addresses_of_reader(&reader)
             };
             let why = frozen::job::restart_cycle(&whose);
-            return Ok(Err(Reject::Invalid { field: "template".into(), why }));
+            return Err(Reject::Invalid { field: "template".into(), why }.into());
         }
         if seen.insert(name.clone())
             && let Some(other) = job::find(rows, &name)?
@@ -37,7 +38,7 @@ pub fn check_cycles(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Rejec
             open.extend(restarted_by(&job::spec(rows, &other)?).into_iter().map(|next| (next, name.clone())));
         }
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 /// Gives a task the present values of what its templates read.

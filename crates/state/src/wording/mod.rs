@@ -27,4 +27,4 @@ mod tests;
 
 pub(crate) use self::events::{EventDetail, shown_event};
 pub(crate) use self::fields::{ExitFacts, OrderFacts, PortFacts, TaskTitle, WorkerTitle};
-pub(crate) use self::refusals::{Refusal, RefusalDetail, word_reply};
+pub(crate) use self::refusals::{CodedRefusal, RefusalDetail, word_reply};

@@ -136,13 +136,6 @@ codes! {
         => format!("worker {worker} still has its lease; turn its machine off, and wait until it is listed as offline");
 }
 
-/// What a command returns instead of its reply.
-pub(crate) enum Refusal<'a> {
-    Coded(RefusalDetail<'a>),
-    /// It has no text, or a frozen one.
-    Plain(Reject),
-}
-
 impl RefusalDetail<'_> {
     /// The refusal in words, for an answer that is not stored.
     pub(crate) fn reject(&self) -> Reject {
@@ -150,34 +143,38 @@ impl RefusalDetail<'_> {
     }
 }
 
-impl<'a> From<RefusalDetail<'a>> for Refusal<'a> {
-    fn from(detail: RefusalDetail<'a>) -> Self {
-        Self::Coded(detail)
-    }
+/// A code with its fields, which no longer borrows from the command.
+#[derive(Debug)]
+pub struct CodedRefusal {
+    class: fn(String) -> Reject,
+    detail: v1::Detail,
+    /// What formats without codes store.
+    frozen: Option<String>,
 }
 
-impl From<Reject> for Refusal<'_> {
-    fn from(reject: Reject) -> Self {
-        Self::Plain(reject)
+impl CodedRefusal {
+    pub(crate) fn new(detail: &RefusalDetail<'_>) -> Self {
+        Self { class: detail.class(), detail: detail.encode(), frozen: frozen::refusal(detail) }
     }
-}
 
-impl Refusal<'_> {
     /// The reply as a format stores it. It has no text that a later version may change.
-    pub(crate) fn stored(&self, format: u32) -> v1::Reply {
-        let coded = match self {
-            Self::Plain(reject) => return refusal(reject),
-            Self::Coded(coded) => coded,
-        };
+    pub(crate) fn stored(self, format: u32) -> v1::Reply {
         if format < format::CODES
-            && let Some(sentence) = frozen::refusal(coded)
+            && let Some(sentence) = self.frozen
         {
-            return refusal(&coded.class()(sentence));
+            return refusal(&(self.class)(sentence));
         }
         // A journal is passed to its host as it is stored, so the text must say something without being worded.
-        let detail = coded.encode();
-        let kind = rejection(&coded.class()(unworded(&detail))).kind;
-        v1::Reply { kind: Some(reply::Kind::Rejection(v1::Rejection { kind, detail: Some(detail) })) }
+        let kind = rejection(&self.unworded()).kind;
+        v1::Reply { kind: Some(reply::Kind::Rejection(v1::Rejection { kind, detail: Some(self.detail) })) }
+    }
+
+    pub(crate) fn unworded(&self) -> Reject {
+        (self.class)(unworded(&self.detail))
+    }
+
+    pub(crate) fn worded(&self) -> Reject {
+        (self.class)(RefusalDetail::word(&self.detail))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The verbs that steer a job without changing its specification.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Reject;
 use cairn_model::limits::JOB_RUNS_KEPT;
 use cairn_model::proto::v1::control_job::Verb;
 use cairn_model::proto::v1::rollout::Origin;
@@ -9,35 +9,26 @@ use cairn_model::rules::service::rollout;
 
 use super::runs;
 use crate::apply::{Apply, event, save, service};
+use crate::error::ApplyError;
 use crate::rows::feed::Change;
 use crate::rows::job::{find, spec};
 use crate::rows::{self, calendar, vm};
-use crate::wording::{EventDetail, Refusal, RefusalDetail, frozen};
+use crate::wording::{EventDetail, RefusalDetail, frozen};
 
-pub(crate) fn control<'a>(
-    apply: &mut Apply<'_>,
-    request: &'a ControlJob,
-) -> Result<Result<ControlJobReply, Refusal<'a>>, Fault> {
+pub(crate) fn control(apply: &mut Apply<'_>, request: &ControlJob) -> Result<ControlJobReply, ApplyError> {
     let name = &request.name;
     let Some(mut job) = find(&apply.rows, name)? else {
-        return Ok(Err(RefusalDetail::JobNotFound { job: name }.into()));
+        return Err(RefusalDetail::JobNotFound { job: name }.into());
     };
     let spec = spec(&apply.rows, &job)?;
     // A revert has no canaries. In earlier formats it has, so scripts promote it.
     if request.verb() == Verb::Promote && is_reverted_past_canaries(&job, &spec) {
-        return Ok(Ok(ControlJobReply { version: job.version, run: 0 }));
+        return Ok(ControlJobReply { version: job.version, run: 0 });
     }
-    if let Err(reject) = admit(&job, &spec, request) {
-        return Ok(Err(reject));
-    }
+    admit(&job, &spec, request)?;
     let reply = ControlJobReply { version: job.version, run: 0 };
     let detail = match request.verb() {
-        Verb::Trigger => {
-            return Ok(match trigger(apply, &mut job, &spec)? {
-                Ok(run) => Ok(ControlJobReply { run, ..reply }),
-                Err(reject) => Err(reject.into()),
-            });
-        }
+        Verb::Trigger => return Ok(ControlJobReply { run: trigger(apply, &mut job, &spec)?, ..reply }),
         Verb::Restart => {
             job.restart_up_to = apply.head.tasks_submitted;
             // What has blocked the job so far need not block the restart. The leader decides that anew.
@@ -72,7 +63,7 @@ pub(crate) fn control<'a>(
             rollout.progress_ms = apply.head.cluster_time_ms;
             EventDetail::VersionPromoted { version: job.version }
         }
-        Verb::Pause | Verb::Resume | Verb::Unspecified => return Ok(Ok(reply)),
+        Verb::Pause | Verb::Resume | Verb::Unspecified => return Ok(reply),
     };
     let is_resumed = request.verb() == Verb::Resume && rollout::is_open(&job);
     if spec.service.is_some() && (is_resumed || matches!(request.verb(), Verb::Restart | Verb::Promote)) {
@@ -82,7 +73,7 @@ pub(crate) fn control<'a>(
     apply.changes.push(Change::Service);
     save::job(apply, &job)?;
     event::note_job(apply, name, detail)?;
-    Ok(Ok(reply))
+    Ok(reply)
 }
 
 fn is_reverted_past_canaries(job: &Job, spec: &JobSpec) -> bool {
@@ -92,7 +83,7 @@ fn is_reverted_past_canaries(job: &Job, spec: &JobSpec) -> bool {
 }
 
 /// Refuses a verb that means nothing for this job now.
-fn admit<'a>(row: &Job, spec: &JobSpec, request: &'a ControlJob) -> Result<(), Refusal<'a>> {
+fn admit(row: &Job, spec: &JobSpec, request: &ControlJob) -> Result<(), ApplyError> {
     let job = &request.name;
     let is_service = spec.service.is_some();
     let is_on_all_workers = spec.service.as_ref().is_some_and(|it| it.on_all_workers);
@@ -113,13 +104,13 @@ fn admit<'a>(row: &Job, spec: &JobSpec, request: &'a ControlJob) -> Result<(), R
     Err(detail.into())
 }
 
-fn trigger(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec) -> Result<Result<u64, Reject>, Fault> {
+fn trigger(apply: &mut Apply<'_>, job: &mut Job, spec: &JobSpec) -> Result<u64, ApplyError> {
     runs::supersede(apply, spec, job.version)?;
     if !spec.overlap
         && let Some(run) = rows::job::runs::live(&apply.rows, &job.name)?.first()
     {
-        return Ok(Err(super::not_ended(run.run, &job.name)));
+        return Err(super::not_ended(run.run, &job.name).into());
     }
     let too_many = Reject::Conflict(frozen::job::too_many_runs(JOB_RUNS_KEPT, &job.name));
-    Ok(runs::begin(apply, job, spec, 0)?.ok_or(too_many))
+    Ok(runs::begin(apply, job, spec, 0)?.ok_or(too_many)?)
 }

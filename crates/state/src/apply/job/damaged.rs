@@ -6,6 +6,7 @@ use cairn_model::proto::v1::{Job, JobVersion, StopJob, Task, Volume};
 
 use crate::apply::workflow::object::jobs;
 use crate::apply::{Apply, namespace, save, task, workflow};
+use crate::error::ignore_refusal;
 use crate::rows::job::{self, find};
 use crate::rows::{self, volume};
 use crate::schema::{JOB_RUNS, JOB_VERSIONS, JobKey};
@@ -39,7 +40,10 @@ pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<(), Fault> {
         let task = Task { job: String::new(), run: 0, ..rows::task::find(&apply.rows, id)?.unwrap_or_default() };
         namespace::count_task(apply, &task)?;
         save::task(apply, &task)?;
-        let _ = task::stop(apply, id)?;
+        ignore_refusal(task::stop(apply, id))?;
     }
-    super::stop(apply, &StopJob { name: name.into(), remove: true, suspend: false, deploy: String::new() }).map(drop)
+    ignore_refusal(super::stop(
+        apply,
+        &StopJob { name: name.into(), remove: true, suspend: false, deploy: String::new() },
+    ))
 }

@@ -9,6 +9,7 @@ use cairn_model::rules::service::is_alike;
 
 use super::{disown_versions, stop};
 use crate::apply::{Apply, save};
+use crate::error::ignore_refusal;
 use crate::rows::{job, publish, service, task};
 
 /// An attempt of `ended` has ended with `exit`.
@@ -35,7 +36,7 @@ pub(crate) fn finish_if_over(apply: &mut Apply<'_>, ended: &mut Task, exit: Exit
         return Ok(());
     }
     sometimes!("a service finished");
-    let _ = stop(apply, &StopJob { name: row.name.clone(), ..StopJob::default() })?;
+    ignore_refusal(stop(apply, &StopJob { name: row.name.clone(), ..StopJob::default() }))?;
     if let Some(stopped) = task::find(&apply.rows, TaskId(ended.id))? {
         *ended = stopped;
     }

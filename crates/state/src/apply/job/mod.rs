@@ -34,6 +34,7 @@ pub(crate) use self::runs::{go_back, go_forward, on_task_ended, on_workflow_ende
 use crate::apply::network::{allocation, containers};
 use crate::apply::workflow::object::jobs;
 use crate::apply::{Apply, event, publish, save, service, task, vm, volume};
+use crate::error::{ApplyError, conflict, ignore_refusal};
 use crate::rows::event::numbers_of_job;
 use crate::rows::feed::Change;
 use crate::rows::job::runs::live;
@@ -44,41 +45,31 @@ use crate::rows::{self, calendar, namespace};
 use crate::schema::{JOB_RUNS, JOB_VERSIONS, JOBS, JobKey};
 use crate::wording::{EventDetail, frozen};
 
-pub(crate) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<Result<v1::PutJobReply, Reject>, Fault> {
+pub(crate) fn put(apply: &mut Apply<'_>, put: &v1::PutJob) -> Result<v1::PutJobReply, ApplyError> {
     put_because(apply, put, "")
 }
 
 /// Like [`put`], with a note for the job's history.
-fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Result<v1::PutJobReply, Reject>, Fault> {
-    let spec = match check_spec_in(apply.head.format, put.spec.as_ref()) {
-        Ok(spec) => spec,
-        Err(reject) => return Ok(Err(reject)),
-    };
+fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<v1::PutJobReply, ApplyError> {
+    let spec = check_spec_in(apply.head.format, put.spec.as_ref())?;
     let Some(now) = calendar::now(&apply.head) else {
         let text = frozen::job::NO_CALENDAR;
-        return Ok(Err(Reject::Conflict(text.into())));
+        return conflict(text);
     };
     let found = find(&apply.rows, &spec.name)?;
     let version = found.as_ref().map_or(0, |job| job.version);
     if put.replaces.is_some_and(|replaces| replaces != version) {
         let text = frozen::job::version_differs(&spec.name, version, put.replaces.unwrap_or_default());
-        return Ok(Err(Reject::Conflict(text)));
+        return conflict(text);
     }
     if found.is_none() && apply.head.jobs >= JOBS_MAX {
-        return Ok(Err(Reject::LimitReached { what: "jobs".into(), limit: JOBS_MAX }));
+        return Err(Reject::LimitReached { what: "jobs".into(), limit: JOBS_MAX }.into());
     }
     let before = found.as_ref().map(|job| job::spec(&apply.rows, job)).transpose()?;
     let is_same = before.as_ref() == Some(spec);
-    if let Err(reject) = publish::check_free(apply, spec, before.as_ref())? {
-        return Ok(Err(reject));
-    }
-    if let Err(reject) = check_change(&apply.head, &apply.rows, spec)? {
-        return Ok(Err(reject));
-    }
-    let address = match rows::network::allocation::check_put(&apply.rows, spec)? {
-        Ok(outcome) => outcome,
-        Err(reject) => return Ok(Err(reject)),
-    };
+    publish::check_free(apply, spec, before.as_ref())?;
+    check_change(&apply.head, &apply.rows, spec)?;
+    let address = rows::network::allocation::check_put(&apply.rows, spec)?;
     let runs_now = spec.schedule.is_empty() && spec.service.is_none();
     // Ending the last run of a job that is being removed would delete the row that was read above.
     if runs_now && found.as_ref().is_some_and(|job| !job.removed) {
@@ -88,7 +79,7 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
         && !spec.overlap
         && let Some(run) = live(&apply.rows, &spec.name)?.first()
     {
-        return Ok(Err(not_ended(run.run, &spec.name)));
+        return Err(not_ended(run.run, &spec.name).into());
     }
     let is_new = found.is_none();
     let mut job = found.unwrap_or_else(|| Job { name: spec.name.clone(), ..Job::default() });
@@ -153,15 +144,15 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<Res
     let run = if runs_now { runs::begin(apply, &mut job, spec, 0)? } else { Some(0) };
     let Some(run) = run else {
         let text = frozen::job::too_many_runs(JOB_RUNS_KEPT, &job.name);
-        return Ok(Err(Reject::Conflict(text)));
+        return conflict(text);
     };
     service::drop_obsolete_hook(apply, &job)?;
     if outdates_backup {
         for instance in rows::service::instances(&apply.rows, &job.name)? {
-            let _ = super::task::stop(apply, TaskId(instance.id))?;
+            ignore_refusal(super::task::stop(apply, TaskId(instance.id)))?;
         }
     }
-    Ok(Ok(v1::PutJobReply { version: job.version, changed: !is_same, run }))
+    Ok(v1::PutJobReply { version: job.version, changed: !is_same, run })
 }
 
 /// Applies what a put says of a service's update beside its specification.
@@ -261,9 +252,9 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     event::note_job(apply, &job.name, EventDetail::JobRemoved {})
 }
 
-pub(crate) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v1::StopJobReply, Reject>, Fault> {
+pub(crate) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<v1::StopJobReply, ApplyError> {
     let Some(mut job) = find(&apply.rows, &stop.name)? else {
-        return Ok(Err(Reject::NotFound(frozen::noun::job(&stop.name))));
+        return Err(Reject::NotFound(frozen::noun::job(&stop.name)).into());
     };
     if !job.stopped {
         job.stopped = true;
@@ -289,17 +280,17 @@ pub(crate) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<Result<v
         runs::stop(apply, &job.name, run)?;
     }
     if job.hook > 0 {
-        let _ = task::stop(apply, TaskId(job.hook))?;
+        ignore_refusal(task::stop(apply, TaskId(job.hook)))?;
     }
     let mut instances = rows::service::instances(&apply.rows, &job.name)?;
     instances.retain(|task| !rows::task::is_ended(task));
     for task in &instances {
         service::suspend(apply, task, stop.suspend)?;
-        let _ = task::stop(apply, TaskId(task.id))?;
+        ignore_refusal(task::stop(apply, TaskId(task.id)))?;
     }
     // Pending tasks have already ended. If a task is still running, its end removes the job instead.
     if let Some(job) = find(&apply.rows, &stop.name)? {
         remove_if_over(apply, &job)?;
     }
-    Ok(Ok(v1::StopJobReply { stopping: (runs.len() + instances.len()) as u64 }))
+    Ok(v1::StopJobReply { stopping: (runs.len() + instances.len()) as u64 })
 }

@@ -1,7 +1,7 @@
 //! `job revert` of a service. The release that it returns to becomes the target of rollbacks at once, so nothing rolls
 //! back to the release that it has left.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::proto::v1::rollout::Origin;
 use cairn_model::proto::v1::{Job, JobSpec, JobVersion, PutJob, PutJobReply, RevertJob, Rollout};
 use cairn_model::rules::service::release::{self, Target};
@@ -10,21 +10,20 @@ use cairn_model::rules::service::{hook_command, is_alike};
 use super::put_because;
 use crate::apply::workflow::object::jobs;
 use crate::apply::{Apply, event, save, service};
+use crate::error::ApplyError;
 use crate::rows::job::revert::revert_target;
 use crate::rows::job::{find, spec, version};
 use crate::schema::{JOB_VERSIONS, JobKey};
 use crate::wording::{EventDetail, frozen};
 
-pub(crate) fn revert(apply: &mut Apply<'_>, request: &RevertJob) -> Result<Result<PutJobReply, Reject>, Fault> {
-    let (target, before) = match revert_target(&apply.rows, request)? {
-        Ok(target) => (target, find(&apply.rows, &request.name)?.unwrap_or_default()),
-        Err(reject) => return Ok(Err(reject)),
-    };
+pub(crate) fn revert(apply: &mut Apply<'_>, request: &RevertJob) -> Result<PutJobReply, ApplyError> {
+    let target = revert_target(&apply.rows, request)?;
+    let before = find(&apply.rows, &request.name)?.unwrap_or_default();
     let left = spec(&apply.rows, &before)?;
     let why = frozen::reverted(before.version, target.version);
     let put = PutJob { spec: Some(target.spec.clone()), replaces: request.replaces, ..PutJob::default() };
     let reply = put_because(apply, &put, &why)?;
-    let (Ok(_), Some(mut job)) = (&reply, find(&apply.rows, &request.name)?) else { return Ok(reply) };
+    let Some(mut job) = find(&apply.rows, &request.name)? else { return Ok(reply) };
     let migrates = request.migrates && !hook_command(&target.spec).is_empty();
     if !release::is_same(&left, &target.spec) {
         leave(apply, &job, &left)?;

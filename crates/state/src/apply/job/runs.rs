@@ -14,6 +14,7 @@ use cairn_model::time::ClusterTime;
 use super::remove_if_over;
 use crate::apply::service::{self, preparation};
 use crate::apply::{Apply, event, save, task, workflow};
+use crate::error::{catch, ignore_refusal};
 use crate::rows::event::numbers_of_job;
 use crate::rows::job::runs::{live, outcome, run_of};
 use crate::rows::job::{all, find, past, spec, version};
@@ -132,7 +133,7 @@ fn start_workflow(
     let time = scheduled_time(run).unwrap_or_default().value;
     let step = &mut run.steps[at];
     let id = format!("{job}.{}.{}{}{time}", run.run, step.name, if step.name.is_empty() { "" } else { "." });
-    match workflow::start_for_job(apply, started, &id, v1::RunJob { name: job.into(), run: run.run })? {
+    match catch(workflow::start_for_job(apply, started, &id, v1::RunJob { name: job.into(), run: run.run }))? {
         Ok(()) => {
             step.workflow_run = format!("{}/{id}", started.name);
             step.set_phase(TaskPhase::Running);
@@ -156,7 +157,7 @@ fn scheduled_time(run: &JobRun) -> Option<EnvVar> {
 pub(super) fn stop(apply: &mut Apply<'_>, job: &str, run: &JobRun) -> Result<(), Fault> {
     write_run(apply, job, &JobRun { stop_wanted: true, ..run.clone() })?;
     for step in run.steps.iter().filter(|step| step.task > 0) {
-        let _ = task::stop(apply, TaskId(step.task))?;
+        ignore_refusal(task::stop(apply, TaskId(step.task)))?;
     }
     for step in run.steps.iter().filter(|step| outcome(step).is_none()) {
         if let Some((name, id)) = step.workflow_run.split_once('/') {

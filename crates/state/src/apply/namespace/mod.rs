@@ -19,6 +19,7 @@ use cairn_model::table::Read;
 pub(crate) use self::quota::{count_all_tasks, count_task};
 use crate::apply::network::containers;
 use crate::apply::{Apply, auth, secret};
+use crate::error::{ApplyError, conflict};
 use crate::rows::namespace::store::deployed_by;
 use crate::rows::namespace::{self, all, find, not_found};
 use crate::rows::workflow::object;
@@ -26,34 +27,34 @@ use crate::rows::{job, network, publish, task, volume};
 use crate::schema::{NAMESPACE_ROWS, TASK_NAMES};
 use crate::wording::frozen;
 
-pub(crate) fn create(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn create(apply: &mut Apply<'_>, row: &Namespace) -> Result<(), ApplyError> {
     let name = &row.name;
     let others = all(&apply.rows)?;
-    let conflict = |why: String| Ok(Err(Reject::Conflict(frozen::namespace::conflict(name, &why))));
+    let refuse = |why: String| conflict(frozen::namespace::conflict(name, &why));
     match others.iter().find(|other| uid(&other.name) == uid(name)) {
-        Some(other) if other.name == *name => return conflict(frozen::namespace::exists(name)),
-        Some(other) => return conflict(frozen::namespace::uid_taken(&other.name)),
+        Some(other) if other.name == *name => return refuse(frozen::namespace::exists(name)),
+        Some(other) => return refuse(frozen::namespace::uid_taken(&other.name)),
         None => {}
     }
     if let Some(job) = job::find(&apply.rows, name)?
         && publish::has_dns(&job::spec(&apply.rows, &job)?)
     {
-        return conflict(frozen::namespace::domain_taken(name));
+        return refuse(frozen::namespace::domain_taken(name));
     }
     if others.len() >= NAMESPACES_MAX {
-        return Ok(Err(Reject::LimitReached { what: "namespaces".into(), limit: NAMESPACES_MAX as u64 }));
+        return Err(Reject::LimitReached { what: "namespaces".into(), limit: NAMESPACES_MAX as u64 }.into());
     }
     let store_quota = apply.has(format::CONTAINMENT).then(|| row.store_quota.unwrap_or(STORE_DEFAULT));
     let row = Namespace { store_quota, ..row.clone() };
-    NAMESPACE_ROWS.put(&mut apply.rows, name, &row).map(Ok)
+    Ok(NAMESPACE_ROWS.put(&mut apply.rows, name, &row)?)
 }
 
-pub(crate) fn update(apply: &mut Apply<'_>, row: &Namespace) -> Result<Result<(), Reject>, Fault> {
-    let Some(before) = find(&apply.rows, &row.name)? else { return Ok(Err(not_found(&row.name))) };
+pub(crate) fn update(apply: &mut Apply<'_>, row: &Namespace) -> Result<(), ApplyError> {
+    let Some(before) = find(&apply.rows, &row.name)? else { return Err(not_found(&row.name).into()) };
     // A released command line drops this field from the row that it has read.
     let store_quota = row.store_quota.or(before.store_quota);
     let row = Namespace { store_quota, ..row.clone() };
-    NAMESPACE_ROWS.put(&mut apply.rows, &row.name, &row).map(Ok)
+    Ok(NAMESPACE_ROWS.put(&mut apply.rows, &row.name, &row)?)
 }
 
 /// The name of one of a namespace's tasks that have not ended.
@@ -67,12 +68,12 @@ fn live_task(rows: &impl Read, namespace: &str) -> Result<Option<String>, Fault>
     Ok(found)
 }
 
-pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<(), ApplyError> {
     let rows = &apply.rows;
     let why = if name == DEFAULT {
         frozen::namespace::IS_BUILT_IN.into()
     } else if find(rows, name)?.is_none() {
-        return Ok(Err(not_found(name)));
+        return Err(not_found(name).into());
     } else if let Some(job) = job::all(rows)?.iter().find(|job| of(&job.name) == name) {
         frozen::namespace::has_job(&job.name)
     } else if let Some(task) = live_task(rows, name)? {
@@ -99,15 +100,15 @@ pub(crate) fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Rej
         super::host_path::on_namespace_deleted(apply, name)?;
         super::volume::repositories::on_namespace_deleted(apply, name)?;
         containers::on_namespace_deleted(apply, name)?;
-        return auth::forget_namespace(apply, name).map(Ok);
+        return Ok(auth::forget_namespace(apply, name)?);
     };
-    Ok(Err(Reject::Conflict(frozen::namespace::conflict(name, &why))))
+    conflict(frozen::namespace::conflict(name, &why))
 }
 
-pub(crate) fn grant(apply: &mut Apply<'_>, grant: &NamespaceGrant, adds: bool) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn grant(apply: &mut Apply<'_>, grant: &NamespaceGrant, adds: bool) -> Result<(), ApplyError> {
     match find(&apply.rows, &grant.namespace)? {
         Some(_) => auth::change_grants(apply, grant, adds),
-        None => Ok(Err(not_found(&grant.namespace))),
+        None => Err(not_found(&grant.namespace).into()),
     }
 }
 

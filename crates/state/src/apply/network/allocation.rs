@@ -20,6 +20,7 @@ use cairn_model::rules::network::interface;
 
 use super::{dns_prefix, write};
 use crate::apply::{Apply, kv};
+use crate::error::{ApplyError, conflict};
 use crate::rows::network::allocation::network_of;
 use crate::rows::network::{all, find, not_found};
 use crate::rows::{member, namespace, vm};
@@ -50,17 +51,17 @@ pub(crate) fn leave(apply: &mut Apply<'_>, job: &str, spec: &JobSpec) -> Result<
     write(apply, &network)
 }
 
-pub(super) fn release(apply: &mut Apply<'_>, name: &str, address: Ipv4Addr) -> Result<Result<(), Reject>, Fault> {
-    let Some(mut network) = find(&apply.rows, name)? else { return Ok(Err(not_found(name))) };
+pub(super) fn release(apply: &mut Apply<'_>, name: &str, address: Ipv4Addr) -> Result<(), ApplyError> {
+    let Some(mut network) = find(&apply.rows, name)? else { return Err(not_found(name).into()) };
     if network.endpoints.extract_if(.., |it| it.address == address.to_bits() && it.held_until_ms > 0).count() > 0 {
-        return write(apply, &network).map(Ok);
+        return Ok(write(apply, &network)?);
     }
     let Some(at) = network.allocations.iter().position(|it| it.address == address.to_bits()) else {
-        return Ok(Err(Reject::NotFound(frozen::noun::held_address(address, name))));
+        return Err(Reject::NotFound(frozen::noun::held_address(address, name)).into());
     };
     match &*network.allocations.remove(at).job {
-        "" => write(apply, &network).map(Ok),
-        job => Ok(Err(Reject::Conflict(frozen::network::address_not_held(address, job)))),
+        "" => Ok(write(apply, &network)?),
+        job => conflict(frozen::network::address_not_held(address, job)),
     }
 }
 

@@ -22,6 +22,7 @@ use cairn_model::rules::network::{check, check_spec};
 use ipnet::Ipv4Net;
 
 use crate::apply::{Apply, kv};
+use crate::error::{ApplyError, conflict};
 use crate::rows::feed::Change;
 use crate::rows::network::{all, find, guests, not_found};
 use crate::rows::{self, member, namespace};
@@ -49,35 +50,29 @@ fn name_server_in(spec: &NetworkSpec, range: Ipv4Net) -> Option<&String> {
     spec.dns.iter().find(|server| server.parse::<Ipv4Addr>().is_ok_and(|server| range.contains(&server)))
 }
 
-pub(crate) fn change(
-    apply: &mut Apply<'_>,
-    request: &ChangeNetwork,
-) -> Result<Result<ChangeNetworkReply, Reject>, Fault> {
-    let done = match &request.change {
+pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeNetwork) -> Result<ChangeNetworkReply, ApplyError> {
+    match &request.change {
         Some(change_network::Change::Create(spec)) => create(apply, spec.clone())?,
         Some(change_network::Change::Delete(name)) => delete(apply, name)?,
         Some(change_network::Change::Release(it)) => allocation::release(apply, &it.network, it.address.into())?,
-        None => check(request),
-    };
-    Ok(done.map(|()| ChangeNetworkReply {}))
+        None => check(request)?,
+    }
+    Ok(ChangeNetworkReply {})
 }
 
-fn create(apply: &mut Apply<'_>, mut spec: NetworkSpec) -> Result<Result<(), Reject>, Fault> {
-    let range = match check_spec(&spec) {
-        Ok(pool) => pool.range,
-        Err(reject) => return Ok(Err(reject)),
-    };
+fn create(apply: &mut Apply<'_>, mut spec: NetworkSpec) -> Result<(), ApplyError> {
+    let range = check_spec(&spec)?.range;
     if spec.namespace.is_empty() {
         spec.namespace = namespace::DEFAULT.into();
     }
     if namespace::find(&apply.rows, &spec.namespace)?.is_none() {
-        return Ok(Err(namespace::not_found(&spec.namespace)));
+        return Err(namespace::not_found(&spec.namespace).into());
     }
     let name = &spec.name;
-    let conflict = |why: String| Ok(Err(Reject::Conflict(frozen::network::conflict(name, &why))));
+    let refuse = |why: String| conflict(frozen::network::conflict(name, &why));
     match find(&apply.rows, name)? {
-        Some(same) if same.spec.as_ref() == Some(&spec) => return Ok(Ok(())),
-        Some(_) => return conflict(frozen::network::exists(name)),
+        Some(same) if same.spec.as_ref() == Some(&spec) => return Ok(()),
+        Some(_) => return refuse(frozen::network::exists(name)),
         None => {}
     }
     let others = all(&apply.rows)?;
@@ -85,34 +80,34 @@ fn create(apply: &mut Apply<'_>, mut spec: NetworkSpec) -> Result<Result<(), Rej
         if let Some(other) = rows::network::containers::of_namespace(&apply.rows, &spec.namespace)? {
             let namespace = &spec.namespace;
             let other = other.name();
-            return conflict(frozen::network::containers_have_one(namespace, other));
+            return refuse(frozen::network::containers_have_one(namespace, other));
         }
     } else if others.iter().filter(|other| !other.is_for_containers()).count() >= NETWORKS_MAX {
-        return Ok(Err(Reject::LimitReached { what: "networks".into(), limit: NETWORKS_MAX as u64 }));
+        return Err(Reject::LimitReached { what: "networks".into(), limit: NETWORKS_MAX as u64 }.into());
     }
     for other in &others {
         let taken = other.pool()?.range;
         if overlap(range, taken) {
-            return conflict(frozen::network::overlaps(range, taken, other.name()));
+            return refuse(frozen::network::overlaps(range, taken, other.name()));
         }
         if let Some(server) = name_server_in(&spec, taken) {
-            return conflict(frozen::network::name_server_unreachable(server, other.name()));
+            return refuse(frozen::network::name_server_unreachable(server, other.name()));
         }
         if let Some(server) = other.spec.as_ref().and_then(|other| name_server_in(other, range)) {
-            return conflict(frozen::network::contains_name_server(range, server, other.name()));
+            return refuse(frozen::network::contains_name_server(range, server, other.name()));
         }
     }
     for member in member::all(&apply.rows)?.iter().filter(|member| member.role() != MemberRole::Removed) {
         if member.address.parse::<SocketAddrV4>().is_ok_and(|address| range.contains(address.ip())) {
-            return conflict(frozen::network::contains_node(range, &member.address, member.id));
+            return refuse(frozen::network::contains_node(range, &member.address, member.id));
         }
     }
     if let Some(key) = kv::first_key(apply, dns_prefix(name).as_bytes())? {
         let key = String::from_utf8_lossy(&key);
-        return conflict(frozen::network::dns_key_taken(&key));
+        return refuse(frozen::network::dns_key_taken(&key));
     }
     let id = draw_id(apply)?;
-    write(apply, &Network { spec: Some(spec), id, ..Network::default() }).map(Ok)
+    Ok(write(apply, &Network { spec: Some(spec), id, ..Network::default() })?)
 }
 
 /// A guest that was lost in a deleted network must not turn up in a new one, so ids are not reused soon.
@@ -126,16 +121,17 @@ fn draw_id(apply: &mut Apply<'_>) -> Result<u32, Fault> {
     Ok(id)
 }
 
-fn delete(apply: &mut Apply<'_>, name: &str) -> Result<Result<(), Reject>, Fault> {
-    let Some(network) = find(&apply.rows, name)? else { return Ok(Err(not_found(name))) };
+fn delete(apply: &mut Apply<'_>, name: &str) -> Result<(), ApplyError> {
+    let Some(network) = find(&apply.rows, name)? else { return Err(not_found(name).into()) };
     if let Some(user) = network.allocations.iter().find(|it| !it.job.is_empty()) {
         let why = frozen::network::used_by_vm(name, &user.job);
-        return Ok(Err(Reject::Conflict(why)));
+        return conflict(why);
     }
     let tasks = network.endpoints.iter().filter(|it| it.held_until_ms == 0).map(|it| &it.task);
     if let Some(user) = network.services.iter().map(|it| &it.name).chain(tasks).next() {
         let why = frozen::network::used_by_container(name, user);
-        return Ok(Err(Reject::Conflict(why)));
+        return conflict(why);
     }
-    NETWORKS.remove(&mut apply.rows, name).map(|_| Ok(()))
+    NETWORKS.remove(&mut apply.rows, name)?;
+    Ok(())
 }

@@ -11,6 +11,7 @@ use cairn_model::rules::task::name;
 use super::{on_put, preparation, reserve, rollout, write};
 use crate::apply::workflow::object::jobs;
 use crate::apply::{Apply, event, room, save, task, volume, worker, workflow};
+use crate::error::ignore_refusal;
 use crate::rows::service::in_place;
 use crate::rows::service::prototype::prototype;
 use crate::rows::{self, job};
@@ -64,7 +65,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstances) -> Res
         retire(apply, TaskId(*id))?;
     }
     for id in &change.stop {
-        let _ = task::stop(apply, TaskId(*id))?;
+        ignore_refusal(task::stop(apply, TaskId(*id)))?;
     }
     for id in &change.restart {
         restart(apply, TaskId(*id))?;
@@ -227,7 +228,7 @@ fn inherit_room(apply: &mut Apply<'_>, new: &mut Task, place: u32) -> Result<(),
     else {
         return Ok(());
     };
-    let _ = task::stop(apply, TaskId(old.id))?;
+    ignore_refusal(task::stop(apply, TaskId(old.id)))?;
     new.id = task::next_id(apply).0;
     // If the instance before that one is still ending, the room is partly its own.
     let ending =

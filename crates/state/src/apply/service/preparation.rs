@@ -10,6 +10,7 @@ use cairn_model::proto::v1::{Job, Preparation, Task, TaskOptions, TaskSpec};
 use cairn_model::rules::format;
 
 use crate::apply::{Apply, event, job, save, task};
+use crate::error::ignore_refusal;
 use crate::rows;
 use crate::wording::EventDetail;
 
@@ -59,7 +60,7 @@ pub(super) fn discard(apply: &mut Apply<'_>, name: &str, id: TaskId) -> Result<(
     job.preparations.retain(|other| *other != id.0 || !is_ended);
     job.changes += 1;
     save::job(apply, &job)?;
-    if is_ended { task::forget(apply, id) } else { task::stop(apply, id).map(drop) }
+    if is_ended { task::forget(apply, id) } else { ignore_refusal(task::stop(apply, id)) }
 }
 
 pub(crate) fn on_ended(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault> {

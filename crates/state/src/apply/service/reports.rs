@@ -1,6 +1,6 @@
 //! What workers, and the watchdogs of stopped nodes, report about instances.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::limits::{FAILURES_APART, HEALTH_CHANGES_MAX, TROUBLE_BYTES_MAX};
 use cairn_model::proto::v1::{self, Task, TaskPhase, TemplateStatus, Worker};
@@ -11,6 +11,7 @@ use cairn_model::time::ClusterTime;
 
 use super::write;
 use crate::apply::{Apply, event, save, task};
+use crate::error::{ApplyError, conflict};
 use crate::rows::service::reports::silent_from;
 use crate::rows::{self, calendar, worker};
 use crate::wording::{EventDetail, frozen};
@@ -26,10 +27,10 @@ pub(super) fn running(apply: &Apply<'_>, id: u64, token: u64) -> Result<Option<T
 pub(crate) fn report_health(
     apply: &mut Apply<'_>,
     report: &v1::ReportHealth,
-) -> Result<Result<v1::ReportHealthReply, Reject>, Fault> {
+) -> Result<v1::ReportHealthReply, ApplyError> {
     let id = NodeId(report.worker);
     if worker::find(&apply.rows, id)?.is_none_or(|worker| worker.epoch != report.epoch) {
-        return Ok(Err(Reject::Conflict(frozen::task::other_lease(id))));
+        return conflict(frozen::task::other_lease(id));
     }
     for change in report.changes.iter().take(HEALTH_CHANGES_MAX) {
         if let Some(task) = running(apply, change.task, change.token)? {
@@ -38,7 +39,7 @@ pub(crate) fn report_health(
     }
     // Earlier formats store neither the status of templates nor progress.
     if !apply.has(format::ROLLOUTS) {
-        return Ok(Ok(v1::ReportHealthReply {}));
+        return Ok(v1::ReportHealthReply {});
     }
     for change in report.templates.iter().take(HEALTH_CHANGES_MAX) {
         if let Some(task) = running(apply, change.task, change.token)? {
@@ -48,7 +49,7 @@ pub(crate) fn report_health(
     for progress in report.progress.iter().take(HEALTH_CHANGES_MAX) {
         set_progress(apply, progress)?;
     }
-    Ok(Ok(v1::ReportHealthReply {}))
+    Ok(v1::ReportHealthReply {})
 }
 
 fn set_progress(apply: &mut Apply<'_>, progress: &v1::FilesProgress) -> Result<(), Fault> {
@@ -109,16 +110,11 @@ fn set_templates(apply: &mut Apply<'_>, mut task: Task, status: TemplateStatus) 
 }
 
 /// Applies a watchdog's report. It renews no lease, so it lets nothing run longer.
-pub(crate) fn report_away(
-    apply: &mut Apply<'_>,
-    report: &v1::ReportAway,
-) -> Result<Result<v1::ReportAwayReply, Reject>, Fault> {
-    if let Err(reject) = check_away(report) {
-        return Ok(Err(reject));
-    }
+pub(crate) fn report_away(apply: &mut Apply<'_>, report: &v1::ReportAway) -> Result<v1::ReportAwayReply, ApplyError> {
+    check_away(report)?;
     let id = NodeId(report.worker);
     let Some(row) = worker::find(&apply.rows, id)?.filter(|worker| worker.life == report.life) else {
-        return Ok(Err(Reject::Conflict(frozen::task::worker_restarted(id))));
+        return conflict(frozen::task::worker_restarted(id));
     };
     let row = Worker { watched_ms: apply.head.cluster_time_ms.max(1), ..row };
     // Past the time that its node has announced, the leader would mark its instances as silent again at once.
@@ -143,7 +139,7 @@ pub(crate) fn report_away(
     if is_back {
         on_heard(apply, id)?;
     }
-    Ok(Ok(v1::ReportAwayReply {}))
+    Ok(v1::ReportAwayReply {})
 }
 
 /// Handles the return of a worker whose instances were marked as silent.

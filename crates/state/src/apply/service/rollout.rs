@@ -14,6 +14,7 @@ use cairn_model::rules::service::{hook_command, is_alike, release};
 use super::{on_put, reserve};
 use crate::apply::workflow::object::jobs;
 use crate::apply::{Apply, event, job, save, task};
+use crate::error::ignore_refusal;
 use crate::rows;
 use crate::rows::service::instances;
 use crate::rows::service::rollout::{hook, is_obsolete_hook, rollback_target};
@@ -178,7 +179,7 @@ pub(crate) fn drop_obsolete_hook(apply: &mut Apply<'_>, job: &Job) -> Result<(),
     if let Some(task) = hook(&apply.rows, job)?.filter(|task| task.phase() == TaskPhase::Pending)
         && is_obsolete_hook(&apply.rows, &task)?
     {
-        let _ = task::stop(apply, TaskId(task.id))?;
+        ignore_refusal(task::stop(apply, TaskId(task.id)))?;
     }
     Ok(())
 }

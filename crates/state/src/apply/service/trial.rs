@@ -5,18 +5,18 @@ use cairn_model::ids::TaskId;
 use cairn_model::limits::{EXIT_MESSAGE_BYTES_MAX, INSTANCE_ACTOR_NODES_MAX};
 use cairn_model::proto::v1::{ActorTrial, NamespacePermission, PutActorNode, ReportTrial, ReportTrialReply, Rollout};
 use cairn_model::rules::auth::Principal;
-use cairn_model::rules::kv::NoAnswer;
 use cairn_model::rules::service::is_alike;
 use cairn_model::rules::task::{cut, is_ended};
 
 use super::reports::running;
 use super::write;
 use crate::apply::{Apply, event, kv, save};
+use crate::error::ApplyError;
 use crate::rows::{self, actor, damage, job, namespace};
 use crate::wording::EventDetail;
 
 /// Lists an actor node in the instance that runs it. That is the task of the caller's token, or else the one that it names.
-pub(crate) fn note_node(apply: &mut Apply<'_>, node: &str, put: &PutActorNode, user: &str) -> Result<(), NoAnswer> {
+pub(crate) fn note_node(apply: &mut Apply<'_>, node: &str, put: &PutActorNode, user: &str) -> Result<(), ApplyError> {
     let own = if let Some(Principal::Attempt { task, .. }) = Principal::of(user) { Some(task) } else { None };
     let Some(mut task) = rows::task::find(&apply.rows, TaskId(own.unwrap_or(put.task)))? else { return Ok(()) };
     if is_ended(&task) {

@@ -21,11 +21,11 @@ use cairn_model::proto::v1::{
     ChangeTuples, ExpireTuplesReply, ForwardTuple, SettleTuple, TakeTuple, TakeTupleWithLimit, Tuple, TupleReply,
     WriteTuple,
 };
-use cairn_model::rules::kv::NoAnswer;
 use cairn_model::rules::tuple::{check, pattern};
 
 pub(crate) use self::index::{migrate, on_restored};
 use crate::apply::Apply;
+use crate::error::ApplyError;
 use crate::rows;
 use crate::rows::tuple::{counters, has_expired, is_available, is_held, path};
 use crate::wording::frozen;
@@ -35,7 +35,7 @@ fn after(now: u64, millis: u64) -> u64 {
     if millis == 0 { 0 } else { now + millis }
 }
 
-pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeTuples, user: &str) -> Result<TupleReply, NoAnswer> {
+pub(crate) fn change(apply: &mut Apply<'_>, request: &ChangeTuples, user: &str) -> Result<TupleReply, ApplyError> {
     check(request)?;
     let space = &request.space;
     let change = request.change.as_ref().expect("it was checked");
@@ -75,7 +75,7 @@ fn write(
     space: &str,
     new: &WriteTuple,
     replaces: Option<(&str, &Tuple)>,
-) -> Result<Tuple, NoAnswer> {
+) -> Result<Tuple, ApplyError> {
     let row = rows::tuple::index::space(&apply.head, &apply.rows, space)?;
     let all = counters(&apply.head);
     let bytes = pattern::bytes(&new.fields);
@@ -104,7 +104,7 @@ fn take(
     space: &str,
     wanted: &TakeTuple,
     limit: Option<&TakeTupleWithLimit>,
-) -> Result<Option<Tuple>, NoAnswer> {
+) -> Result<Option<Tuple>, ApplyError> {
     let now = apply.head.cluster_time_ms;
     let mut found = None;
     rows::tuple::index::each_match(&apply.rows, (space, &wanted.pattern), wanted.from, |tuple| {
@@ -133,7 +133,7 @@ fn take(
 }
 
 /// The tuple of a hold that has not ended.
-fn held(apply: &Apply<'_>, space: &str, id: u64, delivery: u64) -> Result<Tuple, NoAnswer> {
+fn held(apply: &Apply<'_>, space: &str, id: u64, delivery: u64) -> Result<Tuple, ApplyError> {
     let now = apply.head.cluster_time_ms;
     let is_current = |tuple: &Tuple| tuple.deliveries == delivery && is_held(tuple, now) && !tuple.is_delayed;
     rows::tuple::index::find(&apply.rows, space, id)?.filter(is_current).ok_or_else(|| {
@@ -142,7 +142,7 @@ fn held(apply: &Apply<'_>, space: &str, id: u64, delivery: u64) -> Result<Tuple,
     })
 }
 
-fn settle(apply: &mut Apply<'_>, space: &str, hold: &SettleTuple) -> Result<Tuple, NoAnswer> {
+fn settle(apply: &mut Apply<'_>, space: &str, hold: &SettleTuple) -> Result<Tuple, ApplyError> {
     let now = apply.head.cluster_time_ms;
     let before = held(apply, space, hold.id, hold.delivery)?;
     let held_until_ms = if hold.verb() == Verb::Extend { now + hold.hold_ms } else { 0 };

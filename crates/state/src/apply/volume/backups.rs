@@ -17,56 +17,48 @@ use cairn_model::rules::{format, repository};
 use super::repositories::{self, Sighting};
 use super::{catalogs, maintenance, restore, write};
 use crate::apply::{Apply, event, save, task};
+use crate::error::{ApplyError, ignore_refusal};
 use crate::rows::feed::Change;
 use crate::rows::volume::backups::{access, awaited, can_leave, is_covered, live_task, status, task_name};
 use crate::rows::volume::{companions, find, of_owner};
 use crate::rows::{self, calendar, job, vm};
-use crate::wording::{EventDetail, Refusal, RefusalDetail, frozen};
+use crate::wording::{EventDetail, RefusalDetail, frozen};
 
 /// Applies a user's request.
-pub(crate) fn run<'a>(
-    apply: &mut Apply<'_>,
-    request: &'a RunBackup,
-) -> Result<Result<RunBackupReply, Refusal<'a>>, Fault> {
-    if let Err(reject) = backup::check_request(request, apply.head.format) {
-        return Ok(Err(reject.into()));
-    }
+pub(crate) fn run(apply: &mut Apply<'_>, request: &RunBackup) -> Result<RunBackupReply, ApplyError> {
+    backup::check_request(request, apply.head.format)?;
     if !rows::task::may_create(&apply.head) {
         let limit = rows::task::live_max(&apply.head);
-        return Ok(Err(Reject::LimitReached { what: frozen::limit::UNENDED_TASKS.into(), limit }.into()));
+        return Err(Reject::LimitReached { what: frozen::limit::UNENDED_TASKS.into(), limit }.into());
     }
     let Some((policy, run_as)) = access(&apply.rows, request)? else {
-        return Ok(Err(RefusalDetail::NoBackupPolicy { job: backup::job_of(backup::source(request)) }.into()));
+        return Err(RefusalDetail::NoBackupPolicy { job: backup::job_of(backup::source(request)) }.into());
     };
-    let started = if request.verb() == BackupVerb::Store {
+    let task = if request.verb() == BackupVerb::Store {
         start_manual(apply, request, &policy)?
     } else {
         restore::start(apply, request, &policy, &run_as)?
     };
-    Ok(started.map(|id| RunBackupReply { task: id.0 }).map_err(Into::into))
+    Ok(RunBackupReply { task: task.0 })
 }
 
-fn start_manual<'a>(
-    apply: &mut Apply<'_>,
-    request: &'a RunBackup,
-    policy: &BackupPolicy,
-) -> Result<Result<TaskId, RefusalDetail<'a>>, Fault> {
+fn start_manual(apply: &mut Apply<'_>, request: &RunBackup, policy: &BackupPolicy) -> Result<TaskId, ApplyError> {
     let owner = &request.owner;
     let name = of_owner(&apply.rows, owner)?.filter(|volume| volume.is_made).unwrap_or_default().name;
     let Some((mut volume, spec)) = follow_policy(apply, &name)? else {
-        return Ok(Err(RefusalDetail::VolumeNotFound { owner }));
+        return Err(RefusalDetail::VolumeNotFound { owner }.into());
     };
     match live_task(&apply.rows, &volume)? {
         Some(task) if task.phase() != TaskPhase::Pending => {
-            return Ok(Err(RefusalDetail::BackupUnderWay { owner, task: task.id }));
+            return Err(RefusalDetail::BackupUnderWay { owner, task: task.id }.into());
         }
         Some(task) if request.accepts_repository => withdraw(apply, &mut volume, &task)?,
         // It has captured nothing yet, so it is as good as a new one.
-        Some(task) => return Ok(Ok(TaskId(task.id))),
+        Some(task) => return Ok(TaskId(task.id)),
         None => {}
     }
     let order = Order { cause: BackupCause::Manual, accepts_repository: request.accepts_repository };
-    start(apply, volume, &spec, policy, order).map(Ok)
+    Ok(start(apply, volume, &spec, policy, order)?)
 }
 
 /// Applies the leader's decision.
@@ -123,7 +115,7 @@ fn withdraw(apply: &mut Apply<'_>, volume: &mut Volume, task: &Task) -> Result<(
             write(apply, &other)?;
         }
     }
-    task::stop(apply, TaskId(task.id)).map(drop)
+    ignore_refusal(task::stop(apply, TaskId(task.id)))
 }
 
 /// Why a backup is taken, and what it may do.
@@ -211,23 +203,18 @@ pub(super) fn machine(spec: &JobSpec) -> Option<BackupMachine> {
 }
 
 /// Applies a worker's report about an attempt that runs restic.
-pub(crate) fn report(
-    apply: &mut Apply<'_>,
-    command: &ReportBackup,
-) -> Result<Result<ReportBackupReply, Reject>, Fault> {
-    if let Err(reject) = repository::check_report(command) {
-        return Ok(Err(reject));
-    }
+pub(crate) fn report(apply: &mut Apply<'_>, command: &ReportBackup) -> Result<ReportBackupReply, ApplyError> {
+    repository::check_report(command)?;
     let mut task = rows::task::find(&apply.rows, TaskId(command.task))?.unwrap_or_default();
     let worker = rows::task::current(&task).filter(|attempt| attempt.token == command.token).map(|it| it.worker);
     let (Some(worker), Some(work)) = (worker, backup::work(&task).cloned()) else {
-        return Ok(Err(Reject::Fenced(Token(command.token))));
+        return Err(Reject::Fenced(Token(command.token)).into());
     };
     let report = command.report.clone().unwrap_or_default();
     let before = task.backup_report.clone().unwrap_or_default();
     // The network may deliver a report again after a later one.
     if report.number <= before.number {
-        return Ok(Ok(ReportBackupReply {}));
+        return Ok(ReportBackupReply {});
     }
     task.backup_report = Some(report.clone());
     save::task(apply, &task)?;
@@ -240,7 +227,7 @@ pub(crate) fn report(
         let detail = EventDetail::BackupWaits { owner: &work.source, holder: &report.waits_for };
         event::note_job(apply, backup::job_of(&work.source), detail)?;
     }
-    Ok(Ok(ReportBackupReply {}))
+    Ok(ReportBackupReply {})
 }
 
 /// Handles the end of a lone task, which may run restic.

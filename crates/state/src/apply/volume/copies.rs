@@ -18,6 +18,7 @@ use cairn_model::rules::volume::{check_name, owner_prefix};
 
 use super::{orders, places, settle};
 use crate::apply::{Apply, event, service};
+use crate::error::{ApplyError, conflict};
 use crate::rows::feed::Change;
 use crate::rows::volume::copies::{of_volume, understands, work_row};
 use crate::rows::volume::{all, borrow, find, find_any, guards, is_stranded};
@@ -148,29 +149,27 @@ fn replacement(apply: &Apply<'_>, worker: u64, copy: &VolumeCopy) -> Result<Opti
 }
 
 /// Applies an operator's decision about a copy.
-pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<Result<DecideCopyReply, Reject>, Fault> {
+pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<DecideCopyReply, ApplyError> {
     let worker = request.worker;
     let copy = request.copy.clone().unwrap_or_default();
-    if let Err(reject) = check_name(&copy.name) {
-        return Ok(Err(reject));
-    }
+    check_name(&copy.name)?;
     let name = copy.name.clone();
-    let conflict = |why: String| Ok(Err(Reject::Conflict(frozen::volume::conflict(&name, &why))));
+    let refuse = |why: String| conflict(frozen::volume::conflict(&name, &why));
     let copies = of_volume(&apply.rows, &name)?;
     if !copies.contains(&(worker, copy.clone())) {
-        return conflict(frozen::volume::no_such_copy(worker));
+        return refuse(frozen::volume::no_such_copy(worker));
     }
     match (find(&apply.rows, &name)?, request.adopts) {
-        (Some(volume), _) if !volume.orders.is_empty() => return conflict(frozen::volume::ORDER_UNDER_WAY.into()),
+        (Some(volume), _) if !volume.orders.is_empty() => return refuse(frozen::volume::ORDER_UNDER_WAY.into()),
         (Some(Volume { home, place: Some(_), .. }), false) if home == worker => {
-            return conflict(frozen::volume::is_current_copy(&name));
+            return refuse(frozen::volume::is_current_copy(&name));
         }
         (Some(Volume { home, job, .. }), false) if home == worker => {
-            return conflict(frozen::volume::copy_used_by_vm(&job));
+            return refuse(frozen::volume::copy_used_by_vm(&job));
         }
         (Some(volume), false) if may_be_last(apply, &volume, &copy)? => {
             let home = volume.home;
-            return conflict(frozen::volume::may_be_only_copy(home));
+            return refuse(frozen::volume::may_be_only_copy(home));
         }
         (_, false) => discard(apply, worker, copy)?,
         (None, true) if let Some(mut volume) = replacement(apply, worker, &copy)? => {
@@ -183,38 +182,33 @@ pub(crate) fn decide(apply: &mut Apply<'_>, request: &DecideCopy) -> Result<Resu
                 adopt(apply, &mut volume, worker, &copy)?;
                 settle(apply, volume)?;
             }
-            Err(why) => return conflict(why),
+            Err(why) => return refuse(why),
         },
         (None, true) if copy.role() == CopyRole::Partial && apply.has(format::MOVES) => {
-            return conflict(frozen::volume::COPY_INCOMPLETE.into());
+            return refuse(frozen::volume::COPY_INCOMPLETE.into());
         }
-        (None, true) => return conflict(frozen::volume::has_no_vm(&name)),
-        (Some(_), true) if copy.role() == CopyRole::Partial => return conflict(frozen::volume::COPY_INCOMPLETE.into()),
-        (Some(volume), true) if let Some(why) = borrow::in_use(&apply.rows, &volume)? => return conflict(why),
-        (Some(Volume { attempt: 1.., job, .. }), true) => return conflict(frozen::volume::job_running(&job)),
+        (None, true) => return refuse(frozen::volume::has_no_vm(&name)),
+        (Some(_), true) if copy.role() == CopyRole::Partial => return refuse(frozen::volume::COPY_INCOMPLETE.into()),
+        (Some(volume), true) if let Some(why) = borrow::in_use(&apply.rows, &volume)? => return refuse(why),
+        (Some(Volume { attempt: 1.., job, .. }), true) => return refuse(frozen::volume::job_running(&job)),
         (Some(mut volume), true) => {
             let is_whole = |copy: &VolumeCopy| copy.generation >= volume.generation;
             if copies.iter().any(|(other, copy)| *other == volume.home && *other != worker && is_whole(copy)) {
-                return conflict(frozen::volume::home_has_current_copy(volume.home));
+                return refuse(frozen::volume::home_has_current_copy(volume.home));
             }
             adopt(apply, &mut volume, worker, &copy)?;
             settle(apply, volume)?;
         }
     }
-    Ok(Ok(DecideCopyReply {}))
+    Ok(DecideCopyReply {})
 }
 
 /// Applies a worker's report.
-pub(crate) fn report(
-    apply: &mut Apply<'_>,
-    report: &ReportVolumes,
-) -> Result<Result<ReportVolumesReply, Reject>, Fault> {
-    if let Err(reject) = check_report(report) {
-        return Ok(Err(reject));
-    }
+pub(crate) fn report(apply: &mut Apply<'_>, report: &ReportVolumes) -> Result<ReportVolumesReply, ApplyError> {
+    check_report(report)?;
     let worker = report.worker;
     if !member::is_live(&apply.rows, NodeId(worker))? {
-        return Ok(Err(Reject::NotFound(frozen::noun::member(worker))));
+        return Err(Reject::NotFound(frozen::noun::member(worker)).into());
     }
     if let Some(inventory) = &report.inventory {
         take_inventory(apply, worker, inventory)?;
@@ -248,7 +242,7 @@ pub(crate) fn report(
             service::write(apply, &task)?;
         }
     }
-    Ok(Ok(ReportVolumesReply {}))
+    Ok(ReportVolumesReply {})
 }
 
 fn take_inventory(apply: &mut Apply<'_>, worker: u64, inventory: &Inventory) -> Result<(), Fault> {

@@ -7,6 +7,7 @@ use cairn_model::rules::restore::release_of;
 
 use super::write;
 use crate::apply::Apply;
+use crate::error::ApplyError;
 use crate::rows::restore;
 use crate::rows::volume::guards::release_of_task;
 use crate::rows::volume::{all, of_job, of_owner};
@@ -73,9 +74,9 @@ pub(crate) fn on_good(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
 }
 
 /// Lifts a guard on an operator's word.
-pub(crate) fn accept<'a>(apply: &mut Apply<'_>, owner: &'a str) -> Result<Result<(), RefusalDetail<'a>>, Fault> {
+pub(crate) fn accept(apply: &mut Apply<'_>, owner: &str) -> Result<(), ApplyError> {
     match of_owner(&apply.rows, owner)? {
-        Some(volume) => write(apply, &Volume { guard: None, ..volume }).map(Ok),
-        None => Ok(Err(RefusalDetail::VolumeNotFound { owner })),
+        Some(volume) => Ok(write(apply, &Volume { guard: None, ..volume })?),
+        None => Err(RefusalDetail::VolumeNotFound { owner }.into()),
     }
 }

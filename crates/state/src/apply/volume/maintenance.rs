@@ -20,30 +20,25 @@ use super::backups::{failure, timeout_ms};
 use super::catalogs;
 use super::repositories::{of_namespace, store_maintenance};
 use crate::apply::{Apply, event, task};
+use crate::error::{ApplyError, catch, ignore_refusal};
 use crate::rows::volume::backups::{is_running, live_task, task_name};
 use crate::rows::volume::repositories::{self, is_same, live_maintenance, live_restores, maintainer, maintenance};
 use crate::rows::volume::{all, find, of_owner};
 use crate::rows::{self, calendar, job};
-use crate::wording::{EventDetail, Refusal, RefusalDetail, frozen};
+use crate::wording::{EventDetail, RefusalDetail, frozen};
 
 /// Applies a user's request.
-pub(crate) fn run<'a>(
-    apply: &mut Apply<'_>,
-    request: &'a MaintainRepository,
-) -> Result<Result<RunBackupReply, Refusal<'a>>, Fault> {
-    if let Err(reject) = check_request(request) {
-        return Ok(Err(reject.into()));
-    }
+pub(crate) fn run(apply: &mut Apply<'_>, request: &MaintainRepository) -> Result<RunBackupReply, ApplyError> {
+    check_request(request)?;
     if !rows::task::may_create(&apply.head) {
         let limit = rows::task::live_max(&apply.head);
-        return Ok(Err(Reject::LimitReached { what: frozen::limit::UNENDED_TASKS.into(), limit }.into()));
+        return Err(Reject::LimitReached { what: frozen::limit::UNENDED_TASKS.into(), limit }.into());
     }
     let owner = &request.owner;
     let Some(volume) = of_owner(&apply.rows, owner)? else {
-        return Ok(Err(RefusalDetail::VolumeNotFound { owner }.into()));
+        return Err(RefusalDetail::VolumeNotFound { owner }.into());
     };
-    let started = start(apply, owner, &volume, request)?;
-    Ok(started.map(|id| RunBackupReply { task: id.0 }).map_err(Into::into))
+    Ok(RunBackupReply { task: start(apply, owner, &volume, request)?.0 })
 }
 
 /// Applies the leader's decision.
@@ -52,7 +47,7 @@ pub(crate) fn schedule(apply: &mut Apply<'_>, request: &ScheduleMaintenance) -> 
         && let Some((_, row)) = destination(apply, &volume)?
         && maintenance(&row).task == request.seen
         && rows::task::may_create(&apply.head)
-        && let Ok(id) = start(apply, &volume.owner(), &volume, &MaintainRepository::default())?
+        && let Ok(id) = catch(start(apply, &volume.owner(), &volume, &MaintainRepository::default()))?
     {
         return Ok(RunBackupReply { task: id.0 });
     }
@@ -68,26 +63,26 @@ fn destination(apply: &Apply<'_>, volume: &Volume) -> Result<Option<(BackupPolic
     Ok(repositories::find(&apply.rows, &volume.job, &policy.repository, volume.home)?.map(|row| (policy, row)))
 }
 
-fn start<'a>(
+fn start(
     apply: &mut Apply<'_>,
-    owner: &'a str,
+    owner: &str,
     volume: &Volume,
     request: &MaintainRepository,
-) -> Result<Result<TaskId, RefusalDetail<'a>>, Fault> {
+) -> Result<TaskId, ApplyError> {
     let Some((policy, row)) = destination(apply, volume)? else {
-        return Ok(Err(RefusalDetail::NoRepository { owner }));
+        return Err(RefusalDetail::NoRepository { owner }.into());
     };
     if rows::restore::is_held(&apply.head) {
-        return Ok(Err(RefusalDetail::ClusterIsHeld {}));
+        return Err(RefusalDetail::ClusterIsHeld {}.into());
     }
     if let Some(task) = live_maintenance(&apply.rows, &row)? {
-        return Ok(Err(RefusalDetail::MaintenanceUnderWay { owner, task: task.id }));
+        return Err(RefusalDetail::MaintenanceUnderWay { owner, task: task.id }.into());
     }
     if let Some(task) = live_restores(&apply.rows, &row)?.first() {
-        return Ok(Err(RefusalDetail::RepositoryIsRestoredFrom { owner, task: *task }));
+        return Err(RefusalDetail::RepositoryIsRestoredFrom { owner, task: *task }.into());
     }
     let Some(worker) = maintainer(&apply.rows, &row, volume.home, ClusterTime(apply.head.cluster_time_ms))? else {
-        return Ok(Err(RefusalDetail::NoMaintainer { owner }));
+        return Err(RefusalDetail::NoMaintainer { owner }.into());
     };
 
     let mut state = maintenance(&row);
@@ -116,7 +111,7 @@ fn start<'a>(
     state.task = id.0;
     state.count += 1;
     store_maintenance(apply, &row, &state)?;
-    Ok(Ok(id))
+    Ok(id)
 }
 
 /// The volumes whose jobs name a repository. If they are too many for one task, each maintenance takes the next ones.
@@ -169,7 +164,7 @@ pub(super) fn on_restore_started(apply: &mut Apply<'_>, row: &Repository, restor
     store_maintenance(apply, row, &state)?;
     if let Some(running) = live_maintenance(&apply.rows, row)? {
         sometimes!("a restore stopped a maintenance");
-        let _ = task::stop(apply, TaskId(running.id))?;
+        ignore_refusal(task::stop(apply, TaskId(running.id)))?;
     }
     Ok(())
 }

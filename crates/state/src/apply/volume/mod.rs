@@ -49,6 +49,7 @@ pub(crate) use self::orders::order;
 pub(crate) use self::places::{delete, ensure};
 pub(crate) use self::reserves::update as update_reserves;
 use crate::apply::{Apply, save};
+use crate::error::ignore_refusal;
 use crate::rows::feed::Change;
 use crate::rows::volume::{all, find, find_any, is_stranded, of_task};
 use crate::rows::{self, job, service, task, vm, worker};
@@ -169,7 +170,7 @@ fn bury(apply: &mut Apply<'_>, volume: Volume) -> Result<(), Fault> {
     let Volume { name, job, place, deletes_up_to, is_replaced, .. } = volume;
     settle(apply, Volume { name, job, place, deletes_up_to, is_replaced, is_deleted: true, ..Volume::default() })?;
     if let Some(backup) = backup {
-        let _ = crate::apply::task::stop(apply, cairn_model::ids::TaskId(backup.id))?;
+        ignore_refusal(crate::apply::task::stop(apply, cairn_model::ids::TaskId(backup.id)))?;
     }
     let mut deleted = all(&apply.rows)?;
     deleted.retain(|volume| volume.is_deleted);

@@ -8,8 +8,6 @@
 //!                                     └───(failed, stalled, cancelled)───► source: active ──────────────► discard
 //! ```
 
-use std::time::Duration;
-
 use cairn_model::error::{Fault, Reject};
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::limits::{MOVE_PATIENCE, ORDERS_KEPT};
@@ -18,13 +16,14 @@ use cairn_model::proto::v1::{
     OrderVolume, OrderVolumeReply, Progress, StopJob, Task, Volume, VolumeOrder, VolumeReport,
 };
 use cairn_model::rules::format;
-use cairn_model::rules::volume::invalid;
 use cairn_model::rules::volume::orders::check_order;
 use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
+use std::time::Duration;
 
 use super::{draw_token, settle};
 use crate::apply::{Apply, event, job, service, task};
+use crate::error::{ApplyError, conflict, ignore_refusal, invalid};
 use crate::rows;
 use crate::rows::network::allocation;
 use crate::rows::volume::group::Group;
@@ -34,29 +33,28 @@ use crate::rows::volume::{borrow, drain, of_owner};
 use crate::wording::{EventDetail, OrderFacts, frozen};
 
 /// Queues an order of a client, or of a drain.
-pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Result<OrderVolumeReply, Reject>, Fault> {
-    if let Err(reject) = check_order(request) {
-        return Ok(Err(reject));
-    }
+pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<OrderVolumeReply, ApplyError> {
+    check_order(request)?;
     let VolumeOrder { id, verb, snapshot, disk_only, to, suspends, is_of_drain, .. } =
         request.order.clone().unwrap_or_default();
     let mut order = VolumeOrder { id, verb, snapshot, disk_only, to, suspends, is_of_drain, ..VolumeOrder::default() };
     let name = &request.job;
     let has_moves = apply.has(format::MOVES);
     if order.verb() == Verb::CancelMove && !has_moves {
-        return Ok(invalid("verb", frozen::volume::verb_not_for_clients(verb)));
+        return invalid("verb", frozen::volume::verb_not_for_clients(verb));
     }
     let is_instance = has_moves && name.contains('/');
     let Some(mut volume) = of_owner(&apply.rows, name)?.filter(|volume| volume.place.is_some() == is_instance) else {
-        return Ok(Err(Reject::NotFound(format!(
+        return Err(Reject::NotFound(format!(
             "{} {name}",
             if is_instance { frozen::noun::VOLUME_OF } else { frozen::noun::VM }
-        ))));
+        ))
+        .into());
     };
     if volume.orders.iter().chain(&volume.finished).any(|known| known.id == id) {
-        return Ok(Ok(OrderVolumeReply { is_queued: true }));
+        return Ok(OrderVolumeReply { is_queued: true });
     }
-    let refuse = |why: String| Ok(Err(Reject::Conflict(format!("{name}: {why}"))));
+    let refuse = |why: String| conflict(format!("{name}: {why}"));
     let moves_sharers = if is_of_drain {
         rows::worker::find(&apply.rows, NodeId(volume.home))?.is_some_and(|home| home.moves_sharers)
     } else {
@@ -76,7 +74,7 @@ pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Resu
             cancel_moves(apply, &mut other, |_| true, frozen::volume::CANCELLED)?;
             settle(apply, other)?;
         }
-        return Ok(Ok(OrderVolumeReply { is_queued: true }));
+        return Ok(OrderVolumeReply { is_queued: true });
     }
     if is_of_drain && !drain::is_next(&at, &volume, id)? {
         return refuse(frozen::volume::NOT_ITS_TURN.into());
@@ -95,12 +93,12 @@ pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Resu
         }
         stop_job(apply, &volume, false)?;
         if !volume.is_made {
-            return Ok(Ok(OrderVolumeReply { is_queued: false }));
+            return Ok(OrderVolumeReply { is_queued: false });
         }
     }
     volume.orders.push(order);
     settle(apply, volume)?;
-    Ok(Ok(OrderVolumeReply { is_queued: true }))
+    Ok(OrderVolumeReply { is_queued: true })
 }
 
 /// Ends some of a volume's moves with an error, and returns whether there was any. The caller settles the volume.
@@ -156,7 +154,10 @@ fn running(rows: &impl Read, volume: &Volume) -> Result<Option<Task>, Fault> {
 /// Stops the volume's job, unless that is being removed: stopping could then delete the row that the caller holds.
 fn stop_job(apply: &mut Apply<'_>, volume: &Volume, suspend: bool) -> Result<(), Fault> {
     if volume.deletes_up_to.is_none() {
-        let _ = job::stop(apply, &StopJob { name: volume.job.clone(), remove: false, suspend, deploy: String::new() })?;
+        ignore_refusal(job::stop(
+            apply,
+            &StopJob { name: volume.job.clone(), remove: false, suspend, deploy: String::new() },
+        ))?;
     }
     Ok(())
 }
@@ -184,7 +185,7 @@ pub(super) fn advance(apply: &mut Apply<'_>, volume: &mut Volume) -> Result<(), 
         if is_move {
             sometimes!(!volume.borrowers.is_empty(), "a move stopped the services that share its volume");
             for task in running(&apply.rows, volume)?.into_iter().chain(borrow::borrowers(&apply.rows, volume)?) {
-                let _ = task::stop(apply, TaskId(task.id))?;
+                ignore_refusal(task::stop(apply, TaskId(task.id)))?;
             }
         }
     }

@@ -11,6 +11,7 @@ use cairn_model::rules::volume::owner_prefix;
 
 use super::{bury, draw_token, write};
 use crate::apply::{Apply, event, task};
+use crate::error::{ApplyError, conflict, ignore_refusal};
 use crate::rows::volume::places::{is_full, of_place};
 use crate::rows::volume::{borrow, find};
 use crate::rows::{self, calendar, job, namespace, service};
@@ -88,16 +89,15 @@ pub(super) fn for_orphan(apply: &Apply<'_>, name: &str, worker: u64) -> Result<R
     })
 }
 
-pub(crate) fn delete(
-    apply: &mut Apply<'_>,
-    request: &DeleteVolume,
-) -> Result<Result<DeleteVolumeReply, Reject>, Fault> {
+pub(crate) fn delete(apply: &mut Apply<'_>, request: &DeleteVolume) -> Result<DeleteVolumeReply, ApplyError> {
     let name = &request.name;
-    let Some(volume) = find(&apply.rows, name)? else { return Ok(Err(Reject::NotFound(frozen::noun::volume(name)))) };
-    let conflict = |why: String| Ok(Err(Reject::Conflict(frozen::volume::conflict(name, &why))));
+    let Some(volume) = find(&apply.rows, name)? else {
+        return Err(Reject::NotFound(frozen::noun::volume(name)).into());
+    };
+    let refuse = |why: String| conflict(frozen::volume::conflict(name, &why));
     let job = volume.job.clone();
     let Some(place) = volume.place else {
-        return conflict(frozen::volume::is_disk_of_vm(&job));
+        return refuse(frozen::volume::is_disk_of_vm(&job));
     };
     let mut users = service::in_place(&apply.rows, &job, place)?;
     users.retain(|task: &Task| {
@@ -105,26 +105,26 @@ pub(crate) fn delete(
     });
     if volume.attempt > 0 && users.iter().any(|task| task.instance.as_ref().is_some_and(|it| it.silent)) {
         let home = volume.home;
-        return conflict(frozen::volume::may_still_run(&job, place, home));
+        return refuse(frozen::volume::may_still_run(&job, place, home));
     }
     if volume.attempt > 0 {
-        return conflict(frozen::volume::used_by_instance(&job, place));
+        return refuse(frozen::volume::used_by_instance(&job, place));
     }
     if let Some(why) = borrow::in_use(&apply.rows, &volume)? {
-        return conflict(why);
+        return refuse(why);
     }
     if volume.orders.iter().any(|order| order.verb() == Verb::Move) && !request.force {
-        return conflict(frozen::volume::is_being_moved(&job, place));
+        return refuse(frozen::volume::is_being_moved(&job, place));
     }
     if !users.is_empty() && !request.force {
-        return conflict(frozen::volume::instance_waits(&job, place));
+        return refuse(frozen::volume::instance_waits(&job, place));
     }
     sometimes!("the volume of a service was deleted");
     for task in users {
-        let _ = task::stop(apply, TaskId(task.id))?;
+        ignore_refusal(task::stop(apply, TaskId(task.id)))?;
     }
     event::note_job(apply, &job, EventDetail::VolumeDeleted { volume: name, instance: &format!("{job}/{place}") })?;
     let deletes_up_to = Some(draw_token(apply));
     bury(apply, Volume { deletes_up_to, ..volume })?;
-    Ok(Ok(DeleteVolumeReply {}))
+    Ok(DeleteVolumeReply {})
 }

@@ -21,6 +21,7 @@ use cairn_model::time::ClusterTime;
 use super::backups::{add_knowledge, machine, timeout_ms};
 use super::{bury, catalogs, maintenance, places, write};
 use crate::apply::{Apply, event, save, task};
+use crate::error::{ApplyError, ignore_refusal};
 use crate::rows::feed::Change;
 use crate::rows::volume::backups::task_name;
 use crate::rows::volume::target::{self, At};
@@ -29,12 +30,12 @@ use crate::rows::{self, job, service, vm, worker};
 use crate::wording::{EventDetail, RefusalDetail, frozen};
 
 /// Starts a task that lists backups, or downloads one.
-pub(super) fn start<'a>(
+pub(super) fn start(
     apply: &mut Apply<'_>,
-    request: &'a RunBackup,
+    request: &RunBackup,
     policy: &BackupPolicy,
     run_as: &str,
-) -> Result<Result<TaskId, RefusalDetail<'a>>, Fault> {
+) -> Result<TaskId, ApplyError> {
     let owner = &request.owner;
     let source = backup::source(request);
     let is_restore = request.verb() == BackupVerb::Restore;
@@ -42,12 +43,9 @@ pub(super) fn start<'a>(
     let job = job::version(&apply.rows, backup::job_of(owner), job.version)?;
     let source_volume = of_owner(&apply.rows, source)?.unwrap_or_default();
     if let Some(refusal) = refusal(apply, request, job.as_ref())? {
-        return Ok(Err(refusal));
+        return Err(refusal.into());
     }
-    let worker = match choose_worker(apply, request, policy, job.as_ref(), source_volume.home)? {
-        Ok(worker) => worker,
-        Err(refusal) => return Ok(Err(refusal)),
-    };
+    let worker = choose_worker(apply, request, policy, job.as_ref(), source_volume.home)?;
 
     let mut work = BackupWork {
         verb: request.verb,
@@ -87,7 +85,7 @@ pub(super) fn start<'a>(
     if is_restore && let Some(repository) = &repository {
         maintenance::on_restore_started(apply, repository, id)?;
     }
-    Ok(Ok(id))
+    Ok(id)
 }
 
 /// The row of a new volume, without its name and its home.
@@ -136,13 +134,13 @@ fn refusal<'a>(
 }
 
 /// The worker that was named, else the volume's home, else one on which the owner can run.
-fn choose_worker<'a>(
+fn choose_worker(
     apply: &Apply<'_>,
-    request: &'a RunBackup,
+    request: &RunBackup,
     policy: &BackupPolicy,
     job: Option<&JobSpec>,
     source_home: u64,
-) -> Result<Result<u64, RefusalDetail<'a>>, Fault> {
+) -> Result<u64, ApplyError> {
     let owner = &request.owner;
     let now = ClusterTime(apply.head.cluster_time_ms);
     let has = |worker: &Worker, feature: &str| worker.features.iter().any(|other| other == feature);
@@ -152,30 +150,34 @@ fn choose_worker<'a>(
         usable.retain(|worker| worker.understands >= cairn_model::rules::task::REPOSITORIES);
     }
     let is_usable = |id: u64| usable.iter().any(|worker| worker.id == id);
-    let unusable = |worker| Ok(Err(RefusalDetail::NoResticWorker { worker }));
+    let unusable = |worker| Err(RefusalDetail::NoResticWorker { worker }.into());
 
     let volume = of_owner(&apply.rows, owner)?.unwrap_or_else(|| row_for(owner));
     let Some(job) = job.filter(|_| request.verb() == BackupVerb::Restore && !usable.is_empty()) else {
         // A repository that is a path may exist only at the source's home.
         let rank = |it: &&Worker| (it.id == source_home, volume.place.is_some() || has(it, VM), it.volume_room_bytes);
-        return usable.iter().max_by_key(rank).map_or(unusable(request.worker), |worker| Ok(Ok(worker.id)));
+        return usable.iter().max_by_key(rank).map_or(unusable(request.worker), |worker| Ok(worker.id));
     };
     if job.service.as_ref().is_some_and(|service| service.on_all_workers) {
         let own = volume.place.unwrap_or(0).into();
-        return Ok(if is_usable(own) { Ok(own) } else { Err(RefusalDetail::InstanceOfWorker { owner, worker: own }) });
+        return if is_usable(own) {
+            Ok(own)
+        } else {
+            Err(RefusalDetail::InstanceOfWorker { owner, worker: own }.into())
+        };
     }
     if is_usable(volume.home) {
-        return Ok(Ok(volume.home));
+        return Ok(volume.home);
     }
     let choose = |moves_sharers| {
         target::choose(&At { rows: &apply.rows, now, has_moves: true, moves_sharers }, &volume, request.worker)
     };
     // A sharer that fits nowhere must not keep the owner from its data.
-    Ok(match choose(true)?.or(choose(false)?) {
+    match choose(true)?.or(choose(false)?) {
         Ok(worker) if is_usable(worker) => Ok(worker),
-        Ok(worker) => return unusable(worker),
-        Err(reason) => Err(RefusalDetail::NoRestoreTarget { owner, reason }),
-    })
+        Ok(worker) => unusable(worker),
+        Err(reason) => Err(RefusalDetail::NoRestoreTarget { owner, reason }.into()),
+    }
 }
 
 /// Gives the owner the volume that a task has downloaded. Without a VM to take it, a disk stays an orphaned copy.
@@ -237,5 +239,5 @@ fn end(apply: &mut Apply<'_>, id: TaskId) -> Result<(), Fault> {
             return task::lose(apply, id, frozen::task::lost_with_worker(apply.head.format));
         }
     }
-    task::stop(apply, id).map(drop)
+    ignore_refusal(task::stop(apply, id))
 }

@@ -9,18 +9,23 @@ use cairn_model::limits::CANCEL_RUNS_MAX;
 use cairn_model::proto::v1::{ChangeRunReply, RunEntry, RunState, run_entry};
 use cairn_model::rules::workflow::{FORCED, is_ended};
 
-use super::change::Answer;
 use super::end::end;
 use super::run::{append, has_large_runs, is_durable, missing, put, take};
 use super::{object, overflow, quarantine, record};
 use crate::apply::{Apply, task};
+use crate::error::{ApplyError, ignore_refusal};
 use crate::rows;
 use crate::rows::workflow::find;
 use crate::schema::{CANCELLING_RUNS, RunKey};
 
 /// Appends a cancellation to the journals of a run and its descendants; with `force`, ends them at once.
-pub(super) fn cancel(apply: &mut Apply<'_>, workflow: &str, id: &str, force: bool) -> Answer {
-    let Some(run) = find(&apply.rows, workflow, id)? else { return Ok(Err(missing(workflow, id))) };
+pub(super) fn cancel(
+    apply: &mut Apply<'_>,
+    workflow: &str,
+    id: &str,
+    force: bool,
+) -> Result<ChangeRunReply, ApplyError> {
+    let Some(run) = find(&apply.rows, workflow, id)? else { return Err(missing(workflow, id).into()) };
     let is_repeat =
         is_durable(apply) && (is_ended(&run) || run.cancelled && !force && !rows::workflow::object::is_deployed(&run));
     let mut keys = vec![RunKey::new(workflow, id)];
@@ -31,11 +36,11 @@ pub(super) fn cancel(apply: &mut Apply<'_>, workflow: &str, id: &str, force: boo
     if is_durable(apply) {
         postpone(apply, keys, force)?;
     }
-    Ok(Ok(ChangeRunReply { number: run.number, started: false, is_repeat }))
+    Ok(ChangeRunReply { number: run.number, started: false, is_repeat })
 }
 
 pub(crate) fn cancel_for_job(apply: &mut Apply<'_>, workflow: &str, id: &str) -> Result<(), Fault> {
-    cancel(apply, workflow, id, false).map(drop)
+    ignore_refusal(cancel(apply, workflow, id, false))
 }
 
 /// Cancels one run, and returns the keys of the children that are to follow.
@@ -66,7 +71,7 @@ fn cancel_one(apply: &mut Apply<'_>, key: &RunKey, force: bool) -> Result<Vec<Ru
     put(apply, &mut run)?;
     for id in tasks {
         // A pending task ends at once, which loads the run again.
-        let _ = task::stop(apply, TaskId(id))?;
+        ignore_refusal(task::stop(apply, TaskId(id)))?;
     }
     Ok(children)
 }

@@ -17,19 +17,18 @@ use super::run::{append, is_durable, put};
 use super::{cancel, host, object, pause, reset, retention, settings, signal};
 use crate::apply::Apply;
 use crate::apply::namespace::account;
+use crate::error::{ApplyError, conflict};
 use crate::rows::namespace::account::{Delta, Growth};
 use crate::rows::workflow::find;
 use crate::rows::{self, calendar};
 use crate::schema::{EntryKey, RUN_ENTRIES};
 use crate::wording::frozen;
 
-pub(super) type Answer = Result<Result<ChangeRunReply, Reject>, Fault>;
-
 /// The length of a W3C trace context.
 const TRACE_BYTES_MAX: usize = 55;
 
 /// Applies a user's command.
-pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeRun, user: &str) -> Answer {
+pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeRun, user: &str) -> Result<ChangeRunReply, ApplyError> {
     let workflow = &*change.workflow;
     let id = &*change.id;
     let has_trace = is_durable(apply) && change.trace.len() <= TRACE_BYTES_MAX;
@@ -42,14 +41,17 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeRun, user: &str) -> A
         Some(Change::Retry(_)) => pause::change(apply, workflow, id, pause::retry),
         Some(Change::Pause(_)) => pause::change(apply, workflow, id, pause::pause),
         Some(Change::Resume(it)) if it.deployment.is_some() && !may_deploy(apply, user, workflow)? => {
-            Ok(Err(AuthReject::Denied.into()))
+            Err(AuthReject::Denied.into())
         }
         Some(Change::Resume(it)) => {
             pause::change(apply, workflow, id, |apply, run| pause::resume(apply, run, it.deployment))
         }
         Some(Change::Reset(it)) => reset::reset(apply, workflow, id, it),
         Some(Change::Delete(_)) => retention::delete(apply, workflow, id),
-        None => Err(Fault::new("the log holds a change of a run that this version does not know; upgrade this member")),
+        None => {
+            Err(Fault::new("the log holds a change of a run that this version does not know; upgrade this member")
+                .into())
+        }
     }
 }
 
@@ -60,67 +62,51 @@ fn may_deploy(apply: &Apply<'_>, user: &str, service: &str) -> Result<bool, Faul
 
 /// Starts a run, or returns the existing one if this is a retry of its start. `new` has what the starter knows: name,
 /// key, and who waits for it.
-pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Answer {
+pub(super) fn start(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Result<ChangeRunReply, ApplyError> {
     if let Some(answer) = answer_if_taken(apply, &new, input)? {
         return Ok(answer);
     }
-    if retention::checks_first(apply)
-        && let Err(reject) = check_live(apply).and(handler_of(apply, &new)?)
-    {
-        return Ok(Err(reject));
+    if retention::checks_first(apply) {
+        check_live(apply)?;
+        handler_of(apply, &new)?;
     }
-    if let Err(reject) =
-        retention::make_room(apply, &new.workflow, Growth::Run(input.len() as u64))?.and_then(|()| check_live(apply))
-    {
-        return Ok(Err(reject));
-    }
-    let (version, invocation) = match handler_of(apply, &new)? {
-        Ok(handler) => handler,
-        Err(reject) => return Ok(Err(reject)),
-    };
+    retention::make_room(apply, &new.workflow, Growth::Run(input.len() as u64))?;
+    check_live(apply)?;
+    let (version, invocation) = handler_of(apply, &new)?;
     let number = begin(apply, Run { version, invocation, ..new }, input)?;
-    Ok(Ok(ChangeRunReply { number, started: true, is_repeat: false }))
+    Ok(ChangeRunReply { number, started: true, is_repeat: false })
 }
 
 /// Starts the runs of an executor's command, or none of them. A run that exists with the same input stays as it is.
-pub(crate) fn start_all(apply: &mut Apply<'_>, starts: &[Start]) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn start_all(apply: &mut Apply<'_>, starts: &[Start]) -> Result<(), ApplyError> {
     let mut accepted = Vec::new();
     for Start { workflow, id, input } in starts {
         // The count tells a run from a deleted one of the same name that this entry has started.
         let key = new_key(apply, workflow, &format!("{id} {}", apply.head.runs_started));
         let new = Run { workflow: workflow.clone(), id: id.clone(), key, ..Run::default() };
-        match answer_if_taken(apply, &new, input)? {
-            Some(Ok(_)) => continue,
-            Some(Err(reject)) => return Ok(Err(reject)),
-            None => {}
+        if answer_if_taken(apply, &new, input)?.is_some() {
+            continue;
         }
-        match check_live_with(apply, accepted.len() as u64).and(handler_of(apply, &new)?) {
-            Ok((version, invocation)) => accepted.push((Run { version, invocation, ..new }, input)),
-            Err(reject) => return Ok(Err(reject)),
-        }
+        check_live_with(apply, accepted.len() as u64)?;
+        let (version, invocation) = handler_of(apply, &new)?;
+        accepted.push((Run { version, invocation, ..new }, input));
     }
     // Each run must fit into its namespace beside the earlier ones, which are not counted there yet.
     let mut earlier = BTreeMap::<String, Delta>::new();
     for (run, input) in &accepted {
         let earlier = earlier.entry(rows::namespace::account::namespace_of(&apply.rows, &run.workflow)?).or_default();
         let bytes = input.len() as u64;
-        if let Err(reject) = retention::make_room_beside(apply, &run.workflow, Growth::Run(bytes), *earlier)? {
-            return Ok(Err(reject));
-        }
+        retention::make_room_beside(apply, &run.workflow, Growth::Run(bytes), *earlier)?;
         earlier.add_run(bytes);
     }
     for (run, input) in accepted {
         begin(apply, run, input)?;
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 /// The answer to a start, if a run has its name already.
-fn answer_if_taken(
-    apply: &Apply<'_>,
-    new: &Run,
-    input: &[u8],
-) -> Result<Option<Result<ChangeRunReply, Reject>>, Fault> {
+fn answer_if_taken(apply: &Apply<'_>, new: &Run, input: &[u8]) -> Result<Option<ChangeRunReply>, ApplyError> {
     let Some(run) = find(&apply.rows, &new.workflow, &new.id)? else { return Ok(None) };
     let first = RUN_ENTRIES.get(&apply.rows, EntryKey { run: run.number, position: 0 })?;
     let is_awaited = new.parent.is_some() || new.job.is_some();
@@ -130,10 +116,10 @@ fn answer_if_taken(
         run.generation > 0 || first.is_some_and(|first| is_same_input(apply, &first.value, input))
     };
     if is_same {
-        return Ok(Some(Ok(ChangeRunReply { number: run.number, ..ChangeRunReply::default() })));
+        return Ok(Some(ChangeRunReply { number: run.number, ..ChangeRunReply::default() }));
     }
     let what = if is_awaited { frozen::run::EXISTS } else { frozen::run::EXISTS_WITH_OTHER_INPUT };
-    Ok(Some(Err(Reject::Conflict(frozen::run::conflict(&new.workflow, &new.id, what)))))
+    conflict(frozen::run::conflict(&new.workflow, &new.id, what))
 }
 
 /// Executors and typed clients sort the keys of an input, and other starters do not.
@@ -161,13 +147,12 @@ fn begin(apply: &mut Apply<'_>, new: Run, input: &[u8]) -> Result<u64, Fault> {
 }
 
 /// What would handle a new run: a version of a Rust host's workflow, or else the main handler of a deployment.
-pub(super) fn handler_of(apply: &Apply<'_>, new: &Run) -> Result<Result<(u32, Option<Invocation>), Reject>, Fault> {
-    Ok(match (object::as_main(apply, new)?, host::newest(apply, &new.workflow)?) {
-        (Err(reject), _) => Err(reject),
-        (Ok(Some(invocation)), _) => Ok((0, Some(invocation))),
-        (Ok(None), Some(version)) => Ok((version, None)),
-        (Ok(None), None) => Err(settings::never_served(&new.workflow)),
-    })
+pub(super) fn handler_of(apply: &Apply<'_>, new: &Run) -> Result<(u32, Option<Invocation>), ApplyError> {
+    if let Some(invocation) = object::as_main(apply, new)? {
+        return Ok((0, Some(invocation)));
+    }
+    let version = host::newest(apply, &new.workflow)?.ok_or_else(|| settings::never_served(&new.workflow))?;
+    Ok((version, None))
 }
 
 /// Numbers a new run, and begins its journal. It is not admitted yet.
@@ -200,10 +185,10 @@ pub(crate) fn start_for_job(
     step: &StepWorkflow,
     id: &str,
     job: RunJob,
-) -> Result<Result<(), Reject>, Fault> {
+) -> Result<(), ApplyError> {
     let key = new_key(apply, &step.name, id);
     let new = Run { workflow: step.name.clone(), id: id.into(), key, job: Some(job), ..Run::default() };
-    Ok(start(apply, new, step.input.as_bytes())?.map(drop))
+    start(apply, new, step.input.as_bytes()).map(drop)
 }
 
 /// The key of a run that apply starts by itself. Apply draws no random numbers, so the time makes the key unique, also

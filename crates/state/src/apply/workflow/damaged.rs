@@ -7,13 +7,14 @@ use cairn_model::error::Fault;
 use super::object::{invoke, names, queue, store};
 use super::{cancel, retention};
 use crate::apply::Apply;
+use crate::error::ignore_refusal;
 use crate::rows::workflow::object;
 use crate::schema::{OBJECT_QUEUES, OBJECT_SIZES, Object, Part, RUNS, RunKey, SizeKey};
 
 /// Ends a run by force, which tells those that wait for it, and deletes it.
 pub(crate) fn delete_run(apply: &mut Apply<'_>, workflow: &str, id: &str) -> Result<(), Fault> {
-    let _ = cancel::cancel(apply, workflow, id, true)?;
-    retention::delete(apply, workflow, id).map(drop)
+    ignore_refusal(cancel::cancel(apply, workflow, id, true))?;
+    ignore_refusal(retention::delete(apply, workflow, id))
 }
 
 /// Admits the calls that have become the first of their queues, because a repair has dropped the rows before them.
@@ -32,7 +33,7 @@ pub(crate) fn admit_stranded(apply: &mut Apply<'_>) -> Result<(), Fault> {
 pub(crate) fn delete_object(apply: &mut Apply<'_>, service: &str, key: &str) -> Result<(), Fault> {
     let object = Object { service, key };
     for run in OBJECT_QUEUES.under(Part(object)).values(&apply.rows)?.iter().rev() {
-        let _ = cancel::cancel(apply, service, run.id(), true)?;
+        ignore_refusal(cancel::cancel(apply, service, run.id(), true))?;
     }
     store::clear(apply, object)?;
     OBJECT_SIZES.remove(&mut apply.rows, SizeKey { object: Part(object) })?;

@@ -39,6 +39,7 @@ use super::run::{
 use super::{kept, overflow};
 use crate::apply::{Apply, newer_fields};
 use crate::command::{self, is_put_off, refusal};
+use crate::error::{ApplyError, catch};
 use crate::rows::workflow::{find, has_entry, tail};
 use crate::rows::{self, task};
 use crate::schema::{RunKey, TASK_WAITERS, TaskWaiterKey};
@@ -89,9 +90,11 @@ pub(super) fn perform(apply: &mut Apply<'_>, run: &Run, record: &RunRecord, host
         _ if is_durable(apply) && !record.refused.is_empty() => {
             Err(Reject::Invalid { field: "change".into(), why: short(&record.refused) })
         }
-        Some(Said::Child(child)) => start_child(apply, run, record, child, &host.user)?,
-        Some(Said::Task(command)) => start_task(apply, run, record, command, &host.user)?,
-        Some(Said::Operation(operation)) => object::operate_for_host(apply, run, (record, operation), &host.user)?,
+        Some(Said::Child(child)) => catch(start_child(apply, run, record, child, &host.user))?,
+        Some(Said::Task(command)) => catch(start_task(apply, run, record, command, &host.user))?,
+        Some(Said::Operation(operation)) => {
+            catch(object::operate_for_host(apply, run, (record, operation), &host.user))?
+        }
         Some(Said::Change(command)) => {
             let reply = change(apply, run, record.call, command, &host.user)?;
             match rejection(&reply) {
@@ -323,38 +326,31 @@ fn start_child(
     record: &RunRecord,
     child: &v1::StartChild,
     user: &str,
-) -> Result<Result<Outcome, Reject>, Fault> {
+) -> Result<Outcome, ApplyError> {
     let name = child.run.clone().unwrap_or_default();
-    if let Err(reject) =
-        check_name(&name.workflow, &name.id).and_then(|()| check_value("input", &child.input, value_max(apply)))
-    {
-        return Ok(Err(reject));
-    }
+    check_name(&name.workflow, &name.id).and_then(|()| check_value("input", &child.input, value_max(apply)))?;
     let parent =
         RunParent { name: record.run.clone(), number: run.number, generation: run.generation, call: record.call };
     let starter = RunStarter { number: run.number, generation: run.generation, resets: run.resets };
     if is_durable(apply) {
         match find(&apply.rows, &name.workflow, &name.id)? {
             // An earlier host has started it. It must not count against the limit again.
-            Some(found) if found.parent.as_ref() == Some(&parent) => return Ok(Ok(Outcome::Child(name))),
+            Some(found) if found.parent.as_ref() == Some(&parent) => return Ok(Outcome::Child(name)),
             Some(found) if is_from_before_reset(&found, &starter) => {
                 return adopt(apply, record, name, parent, starter);
             }
             _ => {}
         }
         if let Some(result) = kept::find(apply, run, &name)? {
-            return Ok(Ok(Outcome::Answer(entry(record, Kind::Child, &result.value, ""))));
+            return Ok(Outcome::Answer(entry(record, Kind::Child, &result.value, "")));
         }
         let permitted = apply.auth.rights(user).and_then(|rights| rights.write(&path(&name.workflow, &name.id), b""));
-        if let Err(reject) = permitted {
-            return Ok(Err(reject.into()));
-        }
+        permitted?;
     }
     if run.children.len() >= RUN_CHILDREN_MAX {
-        return Ok(Err(Reject::LimitReached {
-            what: frozen::limit::AWAITED_RUNS.into(),
-            limit: RUN_CHILDREN_MAX as u64,
-        }));
+        return Err(
+            Reject::LimitReached { what: frozen::limit::AWAITED_RUNS.into(), limit: RUN_CHILDREN_MAX as u64 }.into()
+        );
     }
     let may_repeat = apply.has(format::CHILD_RESULTS) && (run.resets > 0 || run.salt > 0);
     let new = Run {
@@ -367,8 +363,7 @@ fn start_child(
         trace: trace_of(apply, run),
         ..Run::default()
     };
-    Ok(start(apply, new, &child.input)?
-        .map(|reply| if reply.started { Outcome::Child(name) } else { Outcome::Nothing }))
+    Ok(if start(apply, new, &child.input)?.started { Outcome::Child(name) } else { Outcome::Nothing })
 }
 
 fn is_from_before_reset(child: &Run, now: &RunStarter) -> bool {
@@ -385,14 +380,12 @@ fn adopt(
     name: RunName,
     parent: RunParent,
     starter: RunStarter,
-) -> Result<Result<Outcome, Reject>, Fault> {
+) -> Result<Outcome, ApplyError> {
     let found = find(&apply.rows, &name.workflow, &name.id)?;
-    if found.is_some_and(|child| matches!(child.state(), RunState::Failed | RunState::Cancelled))
-        && let Err(reject) = reset(apply, &name.workflow, &name.id, &v1::ResetRun { name: String::new(), call: 1 })?
-    {
-        return Ok(Err(reject));
+    if found.is_some_and(|child| matches!(child.state(), RunState::Failed | RunState::Cancelled)) {
+        reset(apply, &name.workflow, &name.id, &v1::ResetRun { name: String::new(), call: 1 })?;
     }
-    let Some(mut child) = take(apply, &RunKey::new(&name.workflow, &name.id))? else { return Ok(Ok(Outcome::Nothing)) };
+    let Some(mut child) = take(apply, &RunKey::new(&name.workflow, &name.id))? else { return Ok(Outcome::Nothing) };
     child.starter = Some(starter);
     let outcome = if is_ended(&child) {
         let end = tail(&apply.rows, &child, child.entries - 1)?.pop().unwrap_or_default();
@@ -402,7 +395,7 @@ fn adopt(
         Outcome::Child(name)
     };
     put(apply, &mut child)?;
-    Ok(Ok(outcome))
+    Ok(outcome)
 }
 
 pub(super) fn start_task(
@@ -411,27 +404,26 @@ pub(super) fn start_task(
     record: &RunRecord,
     command: &Bytes,
     user: &str,
-) -> Result<Result<Outcome, Reject>, Fault> {
+) -> Result<Outcome, ApplyError> {
     if count_pending(run, Kind::Task) >= RUN_CHILDREN_MAX {
-        return Ok(Err(Reject::LimitReached {
-            what: frozen::limit::AWAITED_TASKS.into(),
-            limit: RUN_CHILDREN_MAX as u64,
-        }));
+        return Err(
+            Reject::LimitReached { what: frozen::limit::AWAITED_TASKS.into(), limit: RUN_CHILDREN_MAX as u64 }.into()
+        );
     }
     let no_task = || Reject::Invalid { field: "task".into(), why: frozen::run::SUBMITS_NO_TASK.into() };
     if !v1::Command::decode(command.clone()).is_ok_and(|it| matches!(it.kind, Some(Command::SubmitWith(_)))) {
-        return Ok(Err(no_task()));
+        return Err(no_task().into());
     }
     let reply = change(apply, run, record.call, command, user)?;
     let Some(reply::Kind::SubmitTask(submitted)) = &reply.kind else {
-        return Ok(Err(rejection(&reply).unwrap_or_else(no_task)));
+        return Err(rejection(&reply).unwrap_or_else(no_task).into());
     };
     // With `once`, it may be an earlier task.
-    Ok(match task::find(&apply.rows, TaskId(submitted.id))? {
-        None => Err(Reject::NotFound(frozen::noun::task(submitted.id))),
+    match task::find(&apply.rows, TaskId(submitted.id))? {
+        None => Err(Reject::NotFound(frozen::noun::task(submitted.id)).into()),
         Some(task) if task::is_ended(&task) => Ok(Outcome::Answer(entry(record, Kind::Task, &result_of(&task), ""))),
         Some(task) => Ok(Outcome::Task(TaskId(task.id))),
-    })
+    }
 }
 
 /// The JSON of `workflow::TaskResult`.

@@ -15,6 +15,7 @@ use super::{object, quarantine, settings};
 use crate::apply::Apply;
 use crate::apply::namespace::{self, account};
 use crate::apply::service::gate;
+use crate::error::{ApplyError, conflict};
 use crate::rows::namespace::store;
 use crate::rows::workflow::host::{Newest, find, served_row, versions};
 use crate::rows::{self, calendar};
@@ -84,37 +85,37 @@ fn check_permissions(apply: &Apply<'_>, user: &str, serves: &[Served]) -> Result
     serves.iter().try_for_each(|served| check_permission(apply, user, &served.workflow))
 }
 
-pub(crate) fn keep_host(
-    apply: &mut Apply<'_>,
-    keep: &KeepHost,
-    user: &str,
-) -> Result<Result<KeepHostReply, Reject>, Fault> {
+pub(crate) fn keep_host(apply: &mut Apply<'_>, keep: &KeepHost, user: &str) -> Result<KeepHostReply, ApplyError> {
     let protocol = if is_durable(apply) { keep.protocol.min(PROTOCOL) } else { 0 };
     let reply =
         KeepHostReply { lease_ms: HOST_LEASE.as_millis() as u64, protocol, has_queue: apply.has(format::RUN_QUEUES) };
     let name = frozen::noun::host(keep.id);
     match find(&apply.rows, keep.id)? {
-        Some(host) if host.user != user || host.gone => Ok(Err(Reject::Conflict(frozen::run::host_lost_lease(&name)))),
-        Some(host) if keep.leaves => leave(apply, host, false).map(|_| Ok(reply)),
+        Some(host) if host.user != user || host.gone => conflict(frozen::run::host_lost_lease(&name)),
+        Some(host) if keep.leaves => {
+            leave(apply, host, false)?;
+            Ok(reply)
+        }
         Some(host) => {
             let called = if host.member > 0 { keep.called.clone() } else { Vec::new() };
             let host = RunHost { has_large_limits: keep.has_large_limits, called, ..host };
-            Ok(renew(apply, host, protocol)?.map(|()| reply))
+            renew(apply, host, protocol)?;
+            Ok(reply)
         }
         // Runs need calendar time, which a new cluster does not have at once.
         None if keep.serves.is_empty() && keep.member == 0 || keep.leaves || calendar::now(&apply.head).is_none() => {
-            Ok(Err(Reject::NotFound(name)))
+            Err(Reject::NotFound(name).into())
         }
-        None => Ok(register(apply, keep, user, protocol)?.map(|()| reply)),
+        None => register(apply, keep, user, protocol).map(|()| reply),
     }
 }
 
-fn renew(apply: &mut Apply<'_>, mut host: RunHost, protocol: u32) -> Result<Result<(), Reject>, Fault> {
+fn renew(apply: &mut Apply<'_>, mut host: RunHost, protocol: u32) -> Result<(), ApplyError> {
     if is_durable(apply)
         && let Err(reject) = check_permissions(apply, &host.user, &host.serves)
     {
         leave(apply, host, false)?;
-        return Ok(Err(reject));
+        return Err(reject.into());
     }
     if protocol > host.protocol {
         // It registered before the cluster had this protocol.
@@ -128,7 +129,7 @@ fn renew(apply: &mut Apply<'_>, mut host: RunHost, protocol: u32) -> Result<Resu
     if host.task > 0 && gate::review(apply, host.task)? != host.is_standby {
         review_standbys(apply, &host.job)?;
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 /// Makes standbys of the hosts of a job that its gate holds back, and lists the others.
@@ -155,38 +156,35 @@ pub(crate) fn review_standbys(apply: &mut Apply<'_>, job: &str) -> Result<(), Fa
     Ok(())
 }
 
-fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -> Result<Result<(), Reject>, Fault> {
+fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -> Result<(), ApplyError> {
     let mut serves = keep.serves.clone();
     serves.sort_by(|one, other| (&one.workflow, one.version).cmp(&(&other.workflow, other.version)));
     serves.dedup();
     let member = if is_durable(apply) { keep.member } else { 0 };
     if member > 0 {
-        if let Err(reject) = apply.auth.rights(user).and_then(|rights| rights.all()) {
-            return Ok(Err(reject.into()));
-        }
+        apply.auth.rights(user).and_then(|rights| rights.all())?;
         serves = vec![Served { workflow: rows::workflow::object::DEPLOYED.into(), version: 0 }];
         let all = RUN_HOSTS.all().values(&apply.rows)?;
         for earlier in all.into_iter().filter(|host| host.member == member && !host.gone) {
             leave(apply, earlier, false)?;
         }
-    } else if let Err(reject) = check_permissions(apply, user, &serves).and(object::check_hosted(&apply.rows, keep)?) {
-        return Ok(Err(reject));
+    } else {
+        check_permissions(apply, user, &serves)?;
+        object::check_hosted(&apply.rows, keep)?;
     }
     if RUN_HOSTS.all().count(&apply.rows, RUN_HOSTS_MAX)? >= RUN_HOSTS_MAX {
-        return Ok(Err(Reject::LimitReached { what: frozen::limit::HOSTS.into(), limit: RUN_HOSTS_MAX as u64 }));
+        return Err(Reject::LimitReached { what: frozen::limit::HOSTS.into(), limit: RUN_HOSTS_MAX as u64 }.into());
     }
     let mut new = 0;
     for Served { workflow, version } in &serves {
         new += u64::from(served_row(&apply.rows, WorkflowVersion::of_any_host(workflow, *version))?.is_none());
     }
     if apply.head.workflows + new > WORKFLOWS_MAX {
-        return Ok(Err(Reject::LimitReached { what: frozen::limit::WORKFLOW_VERSIONS.into(), limit: WORKFLOWS_MAX }));
+        return Err(Reject::LimitReached { what: frozen::limit::WORKFLOW_VERSIONS.into(), limit: WORKFLOWS_MAX }.into());
     }
     let is_counted = member == 0 && apply.has(format::CONTAINMENT);
     let namespace = if is_counted { namespace::of_host(apply, user)? } else { String::new() };
-    if let Err(reject) = check_share(&apply.rows, &namespace, new)? {
-        return Ok(Err(reject));
-    }
+    check_share(&apply.rows, &namespace, new)?;
     apply.head.workflows += new;
     // A member's invoker serves deployments, whose names get their rows and accounts when they register.
     if member == 0 {
@@ -239,11 +237,11 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
     if protocol > 0 && keep.survived > 0 {
         quarantine::pardon(apply, &host, &[keep.survived])?;
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 /// Checks one more host, with `new_versions`, against a namespace's share.
-fn check_share(rows: &impl Read, namespace: &str, new_versions: u64) -> Result<Result<(), Reject>, Fault> {
+fn check_share(rows: &impl Read, namespace: &str, new_versions: u64) -> Result<(), ApplyError> {
     let hosts = || Ok(RUN_HOSTS.all().values(rows)?.iter().filter(|it| it.namespace == namespace).count() as u64);
     let versions = || {
         let mut count = 0;
@@ -260,14 +258,8 @@ fn check_share(rows: &impl Read, namespace: &str, new_versions: u64) -> Result<R
         })?;
         Ok(count)
     };
-    let hosts = store::check_share(rows, namespace, (frozen::limit::HOSTS, RUN_HOSTS_MAX as u64), 1, hosts)?;
-    Ok(hosts.and(store::check_share(
-        rows,
-        namespace,
-        (frozen::limit::WORKFLOW_VERSIONS, WORKFLOWS_MAX),
-        new_versions,
-        versions,
-    )?))
+    store::check_share(rows, namespace, (frozen::limit::HOSTS, RUN_HOSTS_MAX as u64), 1, hosts)?;
+    store::check_share(rows, namespace, (frozen::limit::WORKFLOW_VERSIONS, WORKFLOWS_MAX), new_versions, versions)
 }
 
 /// Adds a host to `Served`, or removes it from there.

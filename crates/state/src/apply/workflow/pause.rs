@@ -4,39 +4,38 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::proto::v1::{ChangeRun, ChangeRunReply, Run, RunState};
 use cairn_model::rules::workflow::is_ended;
 
-use super::change::Answer;
 use super::run::{self, has_large_runs, missing, put, take};
 use super::{dispatch, host, object, quarantine};
 use crate::apply::Apply;
+use crate::error::{ApplyError, catch, conflict};
 use crate::rows;
 use crate::schema::RunKey;
-use crate::wording::{Refusal, RefusalDetail, frozen};
+use crate::wording::{RefusalDetail, frozen};
 
-/// Whether the run has changed, or the end of a sentence that says why it cannot.
-type Changed = Result<Result<bool, String>, Fault>;
-
-/// Applies one of this file's verbs.
+/// Applies one of this file's verbs. A verb returns whether the run has changed. The text of its conflict is the end of a
+/// sentence about the run.
 pub(super) fn change(
     apply: &mut Apply<'_>,
     workflow: &str,
     id: &str,
-    verb: impl FnOnce(&mut Apply<'_>, &mut Run) -> Changed,
-) -> Answer {
-    let Some(mut run) = take(apply, &RunKey::new(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
-    let changed = verb(apply, &mut run)?;
+    verb: impl FnOnce(&mut Apply<'_>, &mut Run) -> Result<bool, ApplyError>,
+) -> Result<ChangeRunReply, ApplyError> {
+    let mut run = take(apply, &RunKey::new(workflow, id))?.ok_or_else(|| missing(workflow, id))?;
+    let changed = catch(verb(apply, &mut run))?;
     put(apply, &mut run)?;
-    Ok(match changed {
+    match changed {
         Ok(is_changed) => Ok(ChangeRunReply { number: run.number, started: false, is_repeat: !is_changed }),
-        Err(why) => Err(Reject::Conflict(frozen::run::conflict(workflow, id, &why))),
-    })
+        Err(Reject::Conflict(why)) => conflict(frozen::run::conflict(workflow, id, &why)),
+        Err(reject) => Err(reject.into()),
+    }
 }
 
-pub(super) fn pause(apply: &mut Apply<'_>, run: &mut Run) -> Changed {
+pub(super) fn pause(apply: &mut Apply<'_>, run: &mut Run) -> Result<bool, ApplyError> {
     if let Some(why) = why_inactive(run) {
-        return Ok(Err(why));
+        return conflict(why);
     }
     if run.is_paused || run.state() == RunState::Stuck && run.lacking_bytes == 0 {
-        return Ok(Ok(false));
+        return Ok(false);
     }
     sometimes!("a run was paused");
     run.is_paused = true;
@@ -44,7 +43,7 @@ pub(super) fn pause(apply: &mut Apply<'_>, run: &mut Run) -> Changed {
     if !rows::workflow::object::is_deployed(run) || run.idle || run.host == 0 {
         take_effect(apply, run);
     }
-    Ok(Ok(true))
+    Ok(true)
 }
 
 /// Stops a paused run. It stays under its host, so that the host is notified.
@@ -57,34 +56,32 @@ pub(super) fn take_effect(apply: &mut Apply<'_>, run: &mut Run) {
     run.trouble = run::short(&frozen::run::paused(last, &run.trouble));
 }
 
-pub(super) fn retry(apply: &mut Apply<'_>, run: &mut Run) -> Changed {
-    Ok(if go_on(apply, run)? { Ok(true) } else { Err(frozen::run::NOT_STUCK.into()) })
+pub(super) fn retry(apply: &mut Apply<'_>, run: &mut Run) -> Result<bool, ApplyError> {
+    if go_on(apply, run)? { Ok(true) } else { conflict(frozen::run::NOT_STUCK) }
 }
 
-pub(super) fn resume(apply: &mut Apply<'_>, run: &mut Run, deployment: Option<u32>) -> Changed {
+pub(super) fn resume(apply: &mut Apply<'_>, run: &mut Run, deployment: Option<u32>) -> Result<bool, ApplyError> {
     if let Some(why) = why_inactive(run) {
-        return Ok(Err(why));
+        return conflict(why);
     }
-    let is_moved = match deployment.map(|to| object::move_to(apply, run, to)).transpose()? {
-        Some(Err(why)) => return Ok(Err(why)),
-        moved => moved == Some(Ok(true)),
+    let is_moved = match deployment {
+        Some(to) => object::move_to(apply, run, to)?,
+        None => false,
     };
-    Ok(Ok(go_on(apply, run)? || is_moved))
+    Ok(go_on(apply, run)? || is_moved)
 }
 
 /// Has a run of a workflow host replayed on another version, and resumes it if it is stuck or paused.
-pub(crate) fn move_to_version<'a>(
+pub(crate) fn move_to_version(
     apply: &mut Apply<'_>,
-    ChangeRun { workflow, id, .. }: &'a ChangeRun,
+    ChangeRun { workflow, id, .. }: &ChangeRun,
     version: u32,
     user: &str,
-) -> Result<Result<ChangeRunReply, Refusal<'a>>, Fault> {
+) -> Result<ChangeRunReply, ApplyError> {
     // The choice of code is not for a user who may only change this run.
-    if let Err(reject) = host::check_permission(apply, user, workflow) {
-        return Ok(Err(reject.into()));
-    }
+    host::check_permission(apply, user, workflow)?;
     let Some(run) = rows::workflow::find(&apply.rows, workflow, id)? else {
-        return Ok(Err(missing(workflow, id).into()));
+        return Err(missing(workflow, id).into());
     };
     // A host that lacks the version passes the run on after it has dropped the steps, so that none runs on two hosts.
     let current = rows::workflow::host::find(&apply.rows, run.host)?.unwrap_or_default();
@@ -92,23 +89,23 @@ pub(crate) fn move_to_version<'a>(
     let keeps_host = serves || current.gives_back;
     let is_moved = run.version != version;
     if rows::workflow::object::is_deployed(&run) {
-        return Ok(Err(RefusalDetail::MoveOfDeployedCall { workflow, id }.into()));
+        return Err(RefusalDetail::MoveOfDeployedCall { workflow, id }.into());
     }
     if why_inactive(&run).is_none() && is_moved {
         if !rows::workflow::host::is_served(&apply.rows, workflow, version)? {
-            return Ok(Err(RefusalDetail::VersionNotServed { workflow, version: version.into() }.into()));
+            return Err(RefusalDetail::VersionNotServed { workflow, version: version.into() }.into());
         }
         if rows::workflow::dispatch::is_unversioned(&run) || run.is_queued && run.fence == 0 {
-            return Ok(Err(RefusalDetail::MoveBeforeStart { workflow, id }.into()));
+            return Err(RefusalDetail::MoveBeforeStart { workflow, id }.into());
         }
         // A released host does not hear that a run has left it, and would go on with the step.
         if run.host > 0 && !keeps_host && !run.idle && run.state() == RunState::Running {
-            return Ok(Err(RefusalDetail::MoveInStep { workflow, id }.into()));
+            return Err(RefusalDetail::MoveInStep { workflow, id }.into());
         }
     }
-    let moved = change(apply, workflow, id, |apply, run| {
+    change(apply, workflow, id, |apply, run| {
         if let Some(why) = why_inactive(run) {
-            return Ok(Err(why));
+            return conflict(why);
         }
         if is_moved {
             sometimes!("a run moved to another version");
@@ -122,9 +119,8 @@ pub(crate) fn move_to_version<'a>(
                 dispatch::place(apply, run)?;
             }
         }
-        Ok(Ok(go_on(apply, run)? || is_moved))
-    })?;
-    Ok(moved.map_err(Refusal::from))
+        Ok(go_on(apply, run)? || is_moved)
+    })
 }
 
 fn why_inactive(run: &Run) -> Option<String> {

@@ -23,27 +23,24 @@ use super::run::{
 };
 use super::{host, object, overflow, quarantine, signal, space};
 use crate::apply::Apply;
+use crate::error::ApplyError;
 use crate::rows::workflow::{self, tail};
 use crate::rows::{self, calendar, damage};
 use crate::schema::{EntryKey, RUN_ENTRIES, RUN_TIMERS, RUNS, RunKey, TimerKey};
 use crate::wording::frozen;
 
-pub(crate) fn record(
-    apply: &mut Apply<'_>,
-    request: &RecordRuns,
-    user: &str,
-) -> Result<Result<RecordRunsReply, Reject>, Fault> {
+pub(crate) fn record(apply: &mut Apply<'_>, request: &RecordRuns, user: &str) -> Result<RecordRunsReply, ApplyError> {
     let Some(host) =
         rows::workflow::host::find(&apply.rows, request.host)?.filter(|host| !host.gone && host.user == user)
     else {
-        return Ok(Err(Reject::NotFound(frozen::noun::host(request.host))));
+        return Err(Reject::NotFound(frozen::noun::host(request.host)).into());
     };
     let mut names = request.records.iter().filter_map(|record| record.run.as_ref());
     if is_durable(apply)
         && let Err(reject) = names.try_for_each(|name| host::check_permission(apply, user, &name.workflow))
     {
         host::leave(apply, host, false)?;
-        return Ok(Err(reject));
+        return Err(reject.into());
     }
     let mut reply = RecordRunsReply::default();
     for record in request.records.iter().take(RUN_RECORDS_MAX) {
@@ -105,7 +102,7 @@ pub(crate) fn record(
         }
         dispatch::place_waiting(apply, limit!(TURN_RUNS_MAX))?;
     }
-    Ok(Ok(reply))
+    Ok(reply)
 }
 
 /// Why a run cannot go on without an operator.

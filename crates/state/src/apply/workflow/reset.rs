@@ -8,34 +8,36 @@ use cairn_model::proto::v1::run_entry::Kind;
 use cairn_model::proto::v1::{ChangeRunReply, ResetRun, Run, RunEntry, RunState};
 use cairn_model::rules::workflow::{is_ended, pending_calls};
 
-use super::change::{Answer, check_live};
+use super::change::check_live;
 use super::run::{clear, clear_timers, missing, put, store, take};
 use super::{effect, kept, overflow, quarantine, retention, settings};
 use crate::apply::{Apply, task};
+use crate::error::{ApplyError, conflict, ignore_refusal};
 use crate::rows::namespace::account::{self, Growth};
 use crate::rows::workflow::{find, tail};
 use crate::schema::RunKey;
 use crate::wording::frozen;
 
-pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetRun) -> Answer {
-    let Some(mut run) = find(&apply.rows, workflow, id)? else { return Ok(Err(missing(workflow, id))) };
+pub(super) fn reset(
+    apply: &mut Apply<'_>,
+    workflow: &str,
+    id: &str,
+    to: &ResetRun,
+) -> Result<ChangeRunReply, ApplyError> {
+    let Some(mut run) = find(&apply.rows, workflow, id)? else { return Err(missing(workflow, id).into()) };
     if run.invocation.is_some() {
-        return Ok(Err(Reject::Conflict(frozen::run::reset_of_call(workflow, id))));
+        return conflict(frozen::run::reset_of_call(workflow, id));
     }
     let entries = tail(&apply.rows, &run, 0)?;
     let dropped = overflow::tasks(&apply.rows, &run)?;
     run.pending.extend_from_slice(&dropped);
-    let has_room = if is_ended(&run) {
-        check_live(apply).and(account::check(&apply.rows, workflow, Growth::Run(run.bytes))?)
-    } else {
-        Ok(())
-    };
-    let first = match has_room.and_then(|()| resolve(&run, &entries, to)) {
-        Ok(first) => first,
-        Err(reject) => return Ok(Err(reject)),
-    };
+    if is_ended(&run) {
+        check_live(apply)?;
+        account::check(&apply.rows, workflow, Growth::Run(run.bytes))?;
+    }
+    let first = resolve(&run, &entries, to)?;
     detach_children(apply, &run, first)?;
-    let Some(mut run) = take(apply, &RunKey::new(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
+    let Some(mut run) = take(apply, &RunKey::new(workflow, id))? else { return Err(missing(workflow, id).into()) };
     sometimes!("a run was reset");
     // The handler may await them again.
     run.pending.extend(dropped);
@@ -70,9 +72,9 @@ pub(super) fn reset(apply: &mut Apply<'_>, workflow: &str, id: &str, to: &ResetR
     put(apply, &mut run)?;
     for pending in tasks {
         // The handler submits it again.
-        let _ = task::stop(apply, TaskId(pending.task))?;
+        ignore_refusal(task::stop(apply, TaskId(pending.task)))?;
     }
-    Ok(Ok(ChangeRunReply { number: run.number, ..ChangeRunReply::default() }))
+    Ok(ChangeRunReply { number: run.number, ..ChangeRunReply::default() })
 }
 
 /// The number of the call that the operator means.

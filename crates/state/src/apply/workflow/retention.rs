@@ -12,6 +12,7 @@ use super::run::{clear, is_durable, missing, put, take, take_listed};
 use super::{object, signal};
 use crate::apply::Apply;
 use crate::apply::namespace::account;
+use crate::error::{ApplyError, conflict};
 use crate::rows::namespace::account::{Delta, Growth};
 use crate::rows::namespace::store;
 use crate::rows::workflow::retention::{ENDS, end_key, end_slot, is_crowded, is_old};
@@ -63,7 +64,7 @@ pub(super) fn checks_first(apply: &Apply<'_>) -> bool {
 }
 
 /// Refuses new runs and signals while the journals of live runs take `RUNS_BYTES_MAX`, or the namespace is full.
-pub(super) fn make_room(apply: &mut Apply<'_>, workflow: &str, growth: Growth) -> Result<Result<(), Reject>, Fault> {
+pub(super) fn make_room(apply: &mut Apply<'_>, workflow: &str, growth: Growth) -> Result<(), ApplyError> {
     make_room_beside(apply, workflow, growth, Delta::default())
 }
 
@@ -73,22 +74,23 @@ pub(super) fn make_room_beside(
     workflow: &str,
     growth: Growth,
     uncounted: Delta,
-) -> Result<Result<(), Reject>, Fault> {
+) -> Result<(), ApplyError> {
     if is_durable(apply) && apply.head.runs_bytes >= RUNS_BYTES_MAX {
         forget(apply, limit!(TURN_RUNS_MAX))?;
     }
     let full = || Reject::LimitReached { what: frozen::limit::ALL_JOURNALS.into(), limit: RUNS_BYTES_MAX };
     if apply.head.runs_bytes >= RUNS_BYTES_MAX {
-        return Ok(Err(full()));
+        return Err(full().into());
     }
     let namespace = rows::namespace::account::namespace_of(&apply.rows, workflow)?;
-    Ok(evict(apply, &namespace)?.and(rows::namespace::account::check_beside(&apply.rows, workflow, growth, uncounted)?))
+    evict(apply, &namespace)?;
+    rows::namespace::account::check_beside(&apply.rows, workflow, growth, uncounted)
 }
 
 /// Deletes a namespace's ended runs while it stores too much: calls before workflows, and the oldest first. Callers get
 /// `RUN_KEPT_MIN` to fetch a result, so it refuses if the results of that time alone fill the quota.
-fn evict(apply: &mut Apply<'_>, namespace: &str) -> Result<Result<(), Reject>, Fault> {
-    let Some(max) = store::quota_of(&apply.rows, namespace)?.stored_bytes else { return Ok(Ok(())) };
+fn evict(apply: &mut Apply<'_>, namespace: &str) -> Result<(), ApplyError> {
+    let Some(max) = store::quota_of(&apply.rows, namespace)?.stored_bytes else { return Ok(()) };
     let latest = calendar::now(&apply.head).unwrap_or_default().0.saturating_sub(RUN_KEPT_MIN.as_millis() as u64);
     let mut used = rows::namespace::account::of_namespace(&apply.rows, namespace)?;
     let mut rows = 0;
@@ -105,11 +107,11 @@ fn evict(apply: &mut Apply<'_>, namespace: &str) -> Result<Result<(), Reject>, F
             used = rows::namespace::account::of_namespace(&apply.rows, namespace)?;
         }
     }
-    Ok(if used.ended_bytes > max {
-        Err(store::exceeded(namespace, frozen::limit::ENDED_BYTES, "stored", used.ended_bytes, max))
+    if used.ended_bytes > max {
+        Err(store::exceeded(namespace, frozen::limit::ENDED_BYTES, "stored", used.ended_bytes, max).into())
     } else {
         Ok(())
-    })
+    }
 }
 
 /// Handles up to `most` ended runs whose time has come, and returns their number.
@@ -150,17 +152,17 @@ fn forget_of(apply: &mut Apply<'_>, ends: RunsByTime, most: usize) -> Result<usi
 }
 
 /// Deletes a run that has ended, so that its id is free.
-pub(super) fn delete(apply: &mut Apply<'_>, workflow: &str, id: &str) -> Result<Result<ChangeRunReply, Reject>, Fault> {
+pub(super) fn delete(apply: &mut Apply<'_>, workflow: &str, id: &str) -> Result<ChangeRunReply, ApplyError> {
     match workflow::find(&apply.rows, workflow, id)? {
-        None => return Ok(Err(missing(workflow, id))),
+        None => return Err(missing(workflow, id).into()),
         Some(run) if !is_ended(&run) => {
-            return Ok(Err(Reject::Conflict(frozen::run::not_ended(workflow, id))));
+            return conflict(frozen::run::not_ended(workflow, id));
         }
         Some(_) => {}
     }
-    let Some(mut run) = take(apply, &RunKey::new(workflow, id))? else { return Ok(Err(missing(workflow, id))) };
+    let Some(mut run) = take(apply, &RunKey::new(workflow, id))? else { return Err(missing(workflow, id).into()) };
     remove(apply, &mut run)?;
-    Ok(Ok(ChangeRunReply { number: run.number, ..ChangeRunReply::default() }))
+    Ok(ChangeRunReply { number: run.number, ..ChangeRunReply::default() })
 }
 
 fn remove(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {

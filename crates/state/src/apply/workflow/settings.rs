@@ -14,6 +14,7 @@ use super::dispatch;
 use super::run::{has_large_runs, is_durable, put, take_listed};
 use super::{host, space};
 use crate::apply::{Apply, event};
+use crate::error::ApplyError;
 use crate::rows::workflow::settings::{admissible, find, holds_no_place, room};
 use crate::rows::workflow::{index, is_reported_failure, object};
 use crate::schema::{QUEUED_RUNS, RUNS, RunKey, STUCK_RUNS, WORKFLOWS};
@@ -33,19 +34,17 @@ pub(crate) fn configure(
     apply: &mut Apply<'_>,
     configure: &ConfigureWorkflow,
     user: &str,
-) -> Result<Result<WorkflowRow, Reject>, Fault> {
+) -> Result<WorkflowRow, ApplyError> {
     let workflow = &configure.workflow;
-    if let Err(reject) = host::check_permission(apply, user, workflow) {
-        return Ok(Err(reject));
-    }
+    host::check_permission(apply, user, workflow)?;
     if host::newest(apply, workflow)?.is_none() && object::service(&apply.rows, workflow)?.is_none() {
-        return Ok(Err(never_served(workflow)));
+        return Err(never_served(workflow).into());
     }
     let mut row = find(&apply.rows, workflow)?;
     row.max_runs = configure.max_runs.unwrap_or(row.max_runs);
     row.retention_ms = configure.retention_ms.unwrap_or(row.retention_ms);
     write(apply, &row)?;
-    Ok(Ok(row))
+    Ok(row)
 }
 
 pub(super) fn never_served(workflow: &str) -> Reject {

@@ -10,17 +10,18 @@ use cairn_model::rules::workflow::{Bounds, is_ended};
 use cairn_model::rules::{format, task};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::change::{Answer, check_live, handler_of, start};
+use super::change::{check_live, handler_of, start};
 use super::retention;
 use super::run::{append, is_durable, missing, put, take};
 use crate::apply::Apply;
+use crate::error::{ApplyError, conflict};
 use crate::rows::namespace::account::Growth;
 use crate::rows::workflow::{find, tail};
 use crate::schema::{EntryKey, RunKey, SIGNAL_KEYS, SIGNAL_ORDER, SignalKey};
 use crate::wording::frozen;
 
 /// Appends a signal to the journal of the run that `new` names, or that it becomes.
-pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Answer {
+pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Result<ChangeRunReply, ApplyError> {
     let workflow = new.workflow.clone();
     let id = new.id.clone();
     let key = RunKey::of(&new);
@@ -32,30 +33,22 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
         sometimes!("a signal came again with its idempotency key");
         let reused = frozen::run::signal_key_reused(&workflow, &id, &signal.idempotency_key);
         let repeat = ChangeRunReply { number: run.number, started: false, is_repeat: true };
-        return Ok(if earlier == hashes.signal { Ok(repeat) } else { Err(Reject::Conflict(reused)) });
+        return if earlier == hashes.signal { Ok(repeat) } else { conflict(reused) };
     }
-    if retention::checks_first(apply)
-        && let Err(reject) = check_receiver(apply, &new, signal)?
-    {
-        return Ok(Err(reject));
+    if retention::checks_first(apply) {
+        check_receiver(apply, &new, signal)?;
     }
-    if let Err(reject) = retention::make_room(apply, &workflow, Growth::Signal(signal.value.len() as u64))? {
-        return Ok(Err(reject));
-    }
+    retention::make_room(apply, &workflow, Growth::Signal(signal.value.len() as u64))?;
     let mut started = false;
     if let Some(input) = &signal.start
         && find(&apply.rows, &workflow, &id)?.is_none()
     {
-        match start(apply, new, input)? {
-            Ok(_) => started = true,
-            Err(reject) => return Ok(Err(reject)),
-        }
+        start(apply, new, input)?;
+        started = true;
     }
-    let Some(run) = find(&apply.rows, &workflow, &id)? else { return Ok(Err(missing(&workflow, &id))) };
-    if let Err(reject) = check_open(apply, &run, signal) {
-        return Ok(Err(reject));
-    }
-    let Some(mut run) = take(apply, &key)? else { return Ok(Err(missing(&workflow, &id))) };
+    let Some(run) = find(&apply.rows, &workflow, &id)? else { return Err(missing(&workflow, &id).into()) };
+    check_open(apply, &run, signal)?;
+    let Some(mut run) = take(apply, &key)? else { return Err(missing(&workflow, &id).into()) };
     let kind = run_entry::Kind::Signal.into();
     let name = signal.name.clone();
     if lists_unread(apply, &run) {
@@ -67,16 +60,19 @@ pub(super) fn signal(apply: &mut Apply<'_>, new: Run, signal: &SignalRun) -> Ans
         remember(apply, &mut run, hashes)?;
     }
     put(apply, &mut run)?;
-    Ok(Ok(ChangeRunReply { number: run.number, started, is_repeat: false }))
+    Ok(ChangeRunReply { number: run.number, started, is_repeat: false })
 }
 
 /// Checks that the run which `new` names takes the signal, or can be started for it.
-fn check_receiver(apply: &Apply<'_>, new: &Run, signal: &SignalRun) -> Result<Result<(), Reject>, Fault> {
-    Ok(match find(&apply.rows, &new.workflow, &new.id)? {
-        Some(run) => check_open(apply, &run, signal),
-        None if signal.start.is_some() => check_live(apply).and(handler_of(apply, new)?).map(drop),
-        None => Err(missing(&new.workflow, &new.id)),
-    })
+fn check_receiver(apply: &Apply<'_>, new: &Run, signal: &SignalRun) -> Result<(), ApplyError> {
+    match find(&apply.rows, &new.workflow, &new.id)? {
+        Some(run) => Ok(check_open(apply, &run, signal)?),
+        None if signal.start.is_some() => {
+            check_live(apply)?;
+            handler_of(apply, new).map(drop)
+        }
+        None => Err(missing(&new.workflow, &new.id).into()),
+    }
 }
 
 fn check_open(apply: &Apply<'_>, run: &Run, signal: &SignalRun) -> Result<(), Reject> {

@@ -13,6 +13,7 @@ use super::run::{began_ms, clear_timers, set_timer, since};
 use super::{quarantine, record};
 use crate::apply::Apply;
 use crate::apply::namespace::account::add;
+use crate::error::{ApplyError, catch};
 use crate::rows::namespace::account::{self, Delta, Growth};
 use crate::rows::workflow::dispatch;
 use crate::wording::frozen;
@@ -32,11 +33,11 @@ pub(super) fn shortage(apply: &Apply<'_>, run: &Run, record: &RunRecord) -> Resu
     if more == 0 || run.bytes + more <= SMALL_RUN_BYTES || record.number <= run.recorded {
         return Ok(None);
     }
-    Ok(check(apply, run, more, 0)?.err().map(|reject| (more, reject)))
+    Ok(catch(check(apply, run, more, 0))?.err().map(|reject| (more, reject)))
 }
 
 /// Whether `more` bytes fit beside those that are `reserved` for other runs.
-fn check(apply: &Apply<'_>, run: &Run, more: u64, reserved: u64) -> Result<Result<(), Reject>, Fault> {
+fn check(apply: &Apply<'_>, run: &Run, more: u64, reserved: u64) -> Result<(), ApplyError> {
     // A compensation may use the reserve that lets a run get its last signal.
     let growth =
         if run.cancelled && more <= SMALL_RUN_BYTES { Growth::Signal(more) } else { Growth::Journal(more + reserved) };
@@ -58,7 +59,7 @@ pub(super) fn on_timer(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault
     let reserved = account::of_namespace(&apply.rows, &namespace)?.reserved_bytes;
     // A run without a host keeps no reservation.
     let lacks_host = apply.has(format::RESERVED_SPACE) && !dispatch::has_hosts(&apply.rows, run)?;
-    if run.is_paused || lacks_host || check(apply, run, bytes, reserved)?.is_err() {
+    if run.is_paused || lacks_host || catch(check(apply, run, bytes, reserved))?.is_err() {
         let pause_ms = (since(apply, run.waits_since_ms) / 4).clamp(RECHECK_MIN_MS, RECHECK_MAX_MS);
         return set_timer(apply, run, OWN_TIMER, pause_ms);
     }

@@ -4,7 +4,7 @@ pub mod past;
 pub(crate) mod revert;
 pub(crate) mod runs;
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
 use cairn_model::limits::JOBS_PAGE_MAX;
 use cairn_model::proto::v1::{self, Job, JobSpec, JobStep, JobVersion, Service, Task};
@@ -18,6 +18,7 @@ use cairn_model::table::Read;
 pub(crate) use self::revert::revert_target;
 pub(crate) use self::runs::live as live_runs;
 use self::runs::{as_now, live, run_of};
+use crate::error::ApplyError;
 use crate::rows::network::allocation;
 use crate::rows::service::{self, preparation};
 use crate::rows::workflow::object::jobs;
@@ -187,19 +188,24 @@ pub fn all(rows: &impl Read) -> Result<Vec<Job>, Fault> {
 ///
 /// # Errors
 /// The database failed.
-pub fn check_change(head: &v1::Head, rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
+pub fn check_change(head: &v1::Head, rows: &impl Read, spec: &JobSpec) -> Result<(), ApplyError> {
     let found = find(rows, &spec.name)?;
-    let mut verdict =
-        if head.format >= format::VOLUMES { volume::check_put(rows, found.as_ref(), spec)? } else { Ok(()) };
-    if let Some(job) = &found {
-        let before = self::spec(rows, job)?;
-        verdict = vm::check_put(job, &before, spec).and(verdict);
-        if head.format >= format::ROLLOUTS {
-            verdict = verdict.and(service::check_change(&before, spec, service::is_live(rows, &spec.name)?));
-        }
-        verdict = verdict.and(jobs::check_version(head.format, rows, job, spec)?);
+    let before = found.as_ref().map(|job| self::spec(rows, job)).transpose()?;
+    let earlier = found.as_ref().zip(before.as_ref());
+    // The order of the checks decides which refusal is stored.
+    if let Some((job, before)) = earlier {
+        vm::check_put(job, before, spec)?;
     }
-    Ok(verdict.and(template::check_cycles(rows, spec)?))
+    if head.format >= format::VOLUMES {
+        volume::check_put(rows, found.as_ref(), spec)?;
+    }
+    if let Some((job, before)) = earlier {
+        if head.format >= format::ROLLOUTS {
+            service::check_change(before, spec, service::is_live(rows, &spec.name)?)?;
+        }
+        jobs::check_version(head.format, rows, job, spec)?;
+    }
+    template::check_cycles(rows, spec)
 }
 
 /// The one check that is cheap enough for every command and every pass of a controller.

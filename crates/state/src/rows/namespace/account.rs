@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::Continue;
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::limits::SMALL_RUN_BYTES;
 use cairn_model::proto::v1::{Account, Run};
 use cairn_model::rules::namespace::DEFAULT;
 use cairn_model::table::Read;
 
 use super::store::{exceeded, quota_of};
+use crate::error::ApplyError;
 use crate::rows::task;
 use crate::rows::workflow::{self, object};
 use crate::schema::{Accounts, INPUTS, NAMESPACE_ACCOUNTS, RUNS, WORKFLOW_ACCOUNTS, WORKFLOWS};
@@ -126,17 +127,12 @@ pub(crate) enum Growth {
 
 /// Checks growth against the bounds of the name's namespace. The last tenth of the bytes is kept for runs that are
 /// under way, so that they can end.
-pub(crate) fn check(rows: &impl Read, name: &str, growth: Growth) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn check(rows: &impl Read, name: &str, growth: Growth) -> Result<(), ApplyError> {
     check_beside(rows, name, growth, Delta::default())
 }
 
 /// Like [`check`], with a change that the namespace's account does not have yet.
-pub(crate) fn check_beside(
-    rows: &impl Read,
-    name: &str,
-    growth: Growth,
-    uncounted: Delta,
-) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn check_beside(rows: &impl Read, name: &str, growth: Growth, uncounted: Delta) -> Result<(), ApplyError> {
     let namespace = namespace_of(rows, name)?;
     let quota = quota_of(rows, &namespace)?;
     let mut used = of_namespace(rows, &namespace)?;
@@ -144,11 +140,11 @@ pub(crate) fn check_beside(
     if let (Growth::Run(_), Some(max)) = (growth, quota.runs)
         && used.runs >= max
     {
-        return Ok(Err(exceeded(&namespace, frozen::limit::LIVE_RUNS, "runs", used.runs + 1, max)));
+        return Err(exceeded(&namespace, frozen::limit::LIVE_RUNS, "runs", used.runs + 1, max).into());
     }
-    let Some(max) = quota.stored_bytes else { return Ok(Ok(())) };
+    let Some(max) = quota.stored_bytes else { return Ok(()) };
     let (more, bound) = match growth {
-        Growth::Run(more) if more <= SMALL_RUN_BYTES / 2 => return Ok(Ok(())),
+        Growth::Run(more) if more <= SMALL_RUN_BYTES / 2 => return Ok(()),
         // A run that waits for a signal must be able to end, too.
         Growth::Signal(more @ ..=SMALL_RUN_BYTES) => (more, max.saturating_add(used.runs * SMALL_RUN_BYTES)),
         Growth::Journal(more) => (more, max),
@@ -156,11 +152,11 @@ pub(crate) fn check_beside(
     };
     let wanted = used.stored_bytes + more;
     if wanted <= bound {
-        return Ok(Ok(()));
+        return Ok(());
     }
     let what =
         if bound < max { frozen::limit::stored_bytes_for_new_work(max) } else { frozen::limit::STORED_BYTES.into() };
-    Ok(Err(exceeded(&namespace, &what, "stored", wanted, bound.min(max))))
+    Err(exceeded(&namespace, &what, "stored", wanted, bound.min(max)).into())
 }
 
 type AccountSlot = Slot<Proto<Account>>;

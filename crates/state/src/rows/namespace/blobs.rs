@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::limits::BLOB_RESERVATION;
 use cairn_model::proto::v1::{BlobReservation, File, Head, Job, JobSpec};
 use cairn_model::rules::auth::Rights;
@@ -13,6 +13,7 @@ use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
 
 use super::store::{deployed_by, exceeded, jobs_of, quota_of};
+use crate::error::ApplyError;
 use crate::rows::{job, task, volume};
 use crate::schema::{BLOB_RESERVATIONS, PACKAGED};
 use crate::wording::frozen;
@@ -103,27 +104,22 @@ pub(super) fn used_bytes(head: &Head, rows: &impl Read, namespace: &str) -> Resu
 }
 
 /// Checks that a namespace may have these blobs, too. Those that it has pass, also above its bound.
-pub(crate) fn check(
-    head: &Head,
-    rows: &impl Read,
-    namespace: &str,
-    files: &[&File],
-) -> Result<Result<(), Reject>, Fault> {
+pub(crate) fn check(head: &Head, rows: &impl Read, namespace: &str, files: &[&File]) -> Result<(), ApplyError> {
     if files.is_empty() {
-        return Ok(Ok(()));
+        return Ok(());
     }
-    let Some(max) = quota_of(rows, namespace)?.blob_bytes else { return Ok(Ok(())) };
+    let Some(max) = quota_of(rows, namespace)?.blob_bytes else { return Ok(()) };
     let has_all = |sizes: &Sizes| files.iter().all(|file| sizes.get(&file.hash) >= Some(&file.bytes));
     let mut sizes = counted(head, rows, namespace, has_all)?;
     let before = sum(&sizes);
     for file in files {
         insert(&mut sizes, &file.hash, file.bytes);
     }
-    Ok(if sum(&sizes) > max.max(before) {
-        Err(exceeded(namespace, frozen::limit::BLOB_BYTES, "blobs", sum(&sizes), max))
+    if sum(&sizes) > max.max(before) {
+        Err(exceeded(namespace, frozen::limit::BLOB_BYTES, "blobs", sum(&sizes), max).into())
     } else {
         Ok(())
-    })
+    }
 }
 
 /// Whether a caller's uploads need a reservation: each namespace in which it deploys has a bound.

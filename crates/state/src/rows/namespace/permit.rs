@@ -1,7 +1,7 @@
 //! Who may deploy what. A deployer hands a task nothing that it could not get itself: no key, role or address. The
 //! exceptions are the secrets of its namespace, which only tasks can get, and the roles that root has made assignable there.
 
-use cairn_model::error::{AuthReject, Fault, Reject};
+use cairn_model::error::Reject;
 use cairn_model::ids::TaskId;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::control_job::Verb;
@@ -11,11 +11,12 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::auth::Rights;
 use cairn_model::rules::kv::prefix_end;
-use cairn_model::rules::namespace::{self, DEFAULT, PROCESS, invalid};
+use cairn_model::rules::namespace::{self, DEFAULT, PROCESS};
 use cairn_model::rules::{backup, deploy};
 use cairn_model::table::Read;
 
 use super::{blobs, not_found, quota, store};
+use crate::error::{ApplyError, invalid};
 use crate::rows::auth::Auth;
 use crate::rows::{calendar, job, publish, task, vm, volume, workflow};
 use crate::wording::frozen;
@@ -32,49 +33,13 @@ pub struct Deployer<'a, R> {
     pub head: &'a Head,
 }
 
-/// Why a command is not permitted.
-enum Stop {
-    Refused(Reject),
-    Failed(Fault),
-}
-
-impl From<Reject> for Stop {
-    fn from(reject: Reject) -> Self {
-        Self::Refused(reject)
-    }
-}
-
-impl From<AuthReject> for Stop {
-    fn from(reject: AuthReject) -> Self {
-        Self::Refused(reject.into())
-    }
-}
-
-impl From<Fault> for Stop {
-    fn from(fault: Fault) -> Self {
-        Self::Failed(fault)
-    }
-}
-
 impl<R: Read> Deployer<'_, R> {
-    /// Checks a command on jobs, tasks, secrets or volumes against the caller's permissions, and against the policy and the
-    /// quota of its namespace. Other commands pass.
-    pub fn check(&self, kind: &Kind) -> Result<Result<(), Reject>, Fault> {
-        match self.command(kind) {
-            Ok(()) => Ok(Ok(())),
-            Err(Stop::Refused(reject)) => Ok(Err(reject)),
-            Err(Stop::Failed(fault)) => Err(fault),
-        }
-    }
-
     /// What a caller that may only view learns about a job: all checks of its namespace, as a deployer with all other
     /// permissions would meet them.
-    pub fn preview(&self, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
+    pub fn preview(&self, spec: &JobSpec) -> Result<(), ApplyError> {
         let within = namespace::of(&spec.name);
         for options in spec.steps.iter().flat_map(|step| &step.options) {
-            if let Err(reject) = self.may_see_neighbours(within, options) {
-                return Ok(Err(reject));
-            }
+            self.may_see_neighbours(within, options)?;
         }
         // A viewer does not learn which roles exist.
         let mut spec = spec.clone();
@@ -84,7 +49,7 @@ impl<R: Read> Deployer<'_, R> {
     }
 
     /// Where a task goes, or whether it waits, tells where the other job runs.
-    fn may_see_neighbours(&self, within: &str, options: &TaskOptions) -> Result<(), Reject> {
+    fn may_see_neighbours(&self, within: &str, options: &TaskOptions) -> Result<(), ApplyError> {
         for rule in options.scheduling.iter().flat_map(|it| &it.affinities) {
             let job = namespace::qualify(within, &rule.job);
             self.rights
@@ -94,7 +59,9 @@ impl<R: Read> Deployer<'_, R> {
         Ok(())
     }
 
-    fn command(&self, kind: &Kind) -> Result<(), Stop> {
+    /// Checks a command on jobs, tasks, secrets or volumes against the caller's permissions, and against the policy and the
+    /// quota of its namespace. Other commands pass.
+    pub fn check(&self, kind: &Kind) -> Result<(), ApplyError> {
         match kind {
             Kind::PutJob(put) => self.job(&put.spec.clone().unwrap_or_default()),
             Kind::SubmitTask(submit) => self.task(submit.spec.as_ref(), None, "", 0),
@@ -103,7 +70,7 @@ impl<R: Read> Deployer<'_, R> {
             }
             Kind::RevertJob(revert) => {
                 self.may_deploy(Some(&revert.name))?;
-                self.job(&job::revert_target(self.rows, revert)??.spec)
+                self.job(&job::revert_target(self.rows, revert)?.spec)
             }
             Kind::ChangeSecret(it) if it.verb() == change_secret::Verb::Reseal => Ok(self.rights.all()?),
             Kind::ChangeSecret(it) => self.namespace(&it.name).map(drop),
@@ -126,7 +93,7 @@ impl<R: Read> Deployer<'_, R> {
                 if control.verb() == Verb::Trigger
                     && let Some(job) = job::find(self.rows, &control.name)?
                 {
-                    quota::check_trigger(self.head, self.rows, &self.namespace(&job.name)?, &job)??;
+                    quota::check_trigger(self.head, self.rows, &self.namespace(&job.name)?, &job)?;
                 }
                 Ok(())
             }
@@ -135,11 +102,11 @@ impl<R: Read> Deployer<'_, R> {
     }
 
     /// Only a caller that deploys somewhere learns that a thing does not exist.
-    fn may_deploy(&self, name: Option<&str>) -> Result<(), Stop> {
+    fn may_deploy(&self, name: Option<&str>) -> Result<(), ApplyError> {
         Ok(self.rights.in_namespace(name.map(namespace::of), NamespacePermission::Deploy)?)
     }
 
-    fn namespace(&self, name: &str) -> Result<Namespace, Stop> {
+    fn namespace(&self, name: &str) -> Result<Namespace, ApplyError> {
         self.may_deploy(Some(name))?;
         let name = namespace::of(name);
         Ok(super::find(self.rows, name)?.ok_or_else(|| not_found(name))?)
@@ -151,7 +118,7 @@ impl<R: Read> Deployer<'_, R> {
         options: Option<&TaskOptions>,
         once: &str,
         input_bytes: u64,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), ApplyError> {
         let spec = spec.cloned().unwrap_or_default();
         let namespace = self.namespace(&spec.name)?;
         self.options(&namespace, &spec, &options.cloned().unwrap_or_default())?;
@@ -162,14 +129,14 @@ impl<R: Read> Deployer<'_, R> {
         if task::is_repeat(self.rows, &spec.name, once, calendar::retention_now(self.head))? {
             return Ok(());
         }
-        store::check_task(self.rows, &namespace.name, input_bytes)??;
+        store::check_task(self.rows, &namespace.name, input_bytes)?;
         let files: Vec<_> = options.into_iter().flat_map(TaskOptions::files).collect();
-        blobs::check(self.head, self.rows, &namespace.name, &files)??;
-        Ok(quota::check_task(self.head, self.rows, &namespace, &spec)??)
+        blobs::check(self.head, self.rows, &namespace.name, &files)?;
+        quota::check_task(self.head, self.rows, &namespace, &spec)
     }
 
     /// Only a policy that the caller brings is checked like a task. That of a job was checked when it was put.
-    fn backup(&self, request: &cairn_model::proto::v1::RunBackup) -> Result<(), Stop> {
+    fn backup(&self, request: &cairn_model::proto::v1::RunBackup) -> Result<(), ApplyError> {
         let target = self.namespace(&request.owner)?;
         let namespace = self.namespace(backup::source(request))?;
         if let Some(policy) = &request.policy {
@@ -187,10 +154,10 @@ impl<R: Read> Deployer<'_, R> {
                 self.options(&target, &step.task.unwrap_or_default(), &step.options.unwrap_or_default())?;
             }
         }
-        Ok(store::check_volume(self.rows, &target.name)??)
+        store::check_volume(self.rows, &target.name)
     }
 
-    fn job(&self, spec: &JobSpec) -> Result<(), Stop> {
+    fn job(&self, spec: &JobSpec) -> Result<(), ApplyError> {
         let namespace = self.namespace(&spec.name)?;
         for step in &spec.steps {
             match &step.workflow {
@@ -227,7 +194,7 @@ impl<R: Read> Deployer<'_, R> {
         {
             invalid("vm.volume", frozen::access::foreign_volume(volume, &namespace.name))?;
         }
-        store::check_job(self.rows, &namespace.name, before.as_ref(), spec)??;
+        store::check_job(self.rows, &namespace.name, before.as_ref(), spec)?;
         // A VM goes on naming its image, which does not count once the disk exists.
         let earlier = before.as_ref().map(|job| job::spec(self.rows, job)).transpose()?.unwrap_or_default();
         let image = vm::of(&earlier).and_then(cairn_model::rules::vm::origin);
@@ -237,11 +204,11 @@ impl<R: Read> Deployer<'_, R> {
             self.rows,
             &namespace.name,
             &Vec::from_iter(files.filter(|file| Some(*file) != image)),
-        )??;
-        Ok(quota::check_job(self.head, self.rows, &namespace, before.as_ref(), spec)??)
+        )?;
+        quota::check_job(self.head, self.rows, &namespace, before.as_ref(), spec)
     }
 
-    fn options(&self, namespace: &Namespace, task: &TaskSpec, options: &TaskOptions) -> Result<(), Reject> {
+    fn options(&self, namespace: &Namespace, task: &TaskSpec, options: &TaskOptions) -> Result<(), ApplyError> {
         let role = &options.role;
         let mut grants = self.auth.role(role).into_iter().flat_map(|row| &row.namespaces);
         let is_assignable = grants.any(|grant| grant.namespace == namespace.name && grant.is_assignable());
@@ -249,7 +216,7 @@ impl<R: Read> Deployer<'_, R> {
             return invalid("role", frozen::access::role_not_held(role));
         }
         if !role.is_empty() && !self.auth.has_role(role) {
-            return Err(Reject::NotFound(frozen::noun::role(role)));
+            return Err(Reject::NotFound(frozen::noun::role(role)).into());
         }
         let secrets = options.secrets.iter().filter(|it| it.name.is_empty()).map(|secret| ("env", &secret.key));
         let inputs = options.templates.iter().flat_map(|it| it.keys.iter().chain(&it.optional_keys));
@@ -274,7 +241,7 @@ impl<R: Read> Deployer<'_, R> {
     }
 }
 
-fn check_policy(namespace: &Namespace, options: &TaskOptions) -> Result<(), Reject> {
+fn check_policy(namespace: &Namespace, options: &TaskOptions) -> Result<(), ApplyError> {
     let refuse = |field: &str, what: String, list: &[String]| {
         let allowed = if list.is_empty() { "none".into() } else { list.join(", ") };
         invalid(field, frozen::access::not_allowed(&what, &namespace.name, &allowed))

@@ -8,9 +8,10 @@ use cairn_model::error::{Fault, Reject};
 use cairn_model::proto::v1::{Guest, Head, Job, JobSpec, Namespace, Resources, TaskSpec, Usage, Worker};
 use cairn_model::rules::format;
 use cairn_model::rules::namespace::quota::{Dimension, limits};
-use cairn_model::rules::namespace::{self, invalid};
+use cairn_model::rules::namespace::{self};
 use cairn_model::table::Read;
 
+use crate::error::{ApplyError, conflict, invalid};
 use crate::rows::{job, scheduling, service, task, vm, volume, worker};
 use crate::schema::TASK_USAGE;
 use crate::wording::frozen;
@@ -58,7 +59,7 @@ fn stated_bytes(guest: &Guest) -> u64 {
 }
 
 /// The state cannot read an image's header, and a small file can hold a huge disk.
-fn check_states_disk(namespace: &Namespace, before: Option<&JobSpec>, spec: &JobSpec) -> Result<(), Reject> {
+fn check_states_disk(namespace: &Namespace, before: Option<&JobSpec>, spec: &JobSpec) -> Result<(), ApplyError> {
     let is_new = !before.and_then(vm::of).is_some_and(vm::has_disk);
     let is_unsized = vm::of(spec).is_some_and(|guest| vm::has_disk(guest) && stated_bytes(guest) == 0);
     if is_new && is_unsized && namespace.quota.is_some_and(|quota| quota.disk_bytes.is_some()) {
@@ -172,27 +173,28 @@ pub(super) fn usage(head: &Head, rows: &impl Read, only: Option<&str>) -> Result
 }
 
 /// Refuses growth beyond the quota. What adds nothing passes, also in a namespace that is above it.
-fn check(head: &Head, rows: &impl Read, namespace: &Namespace, more: Amounts) -> Result<Result<(), Reject>, Fault> {
+fn check(head: &Head, rows: &impl Read, namespace: &Namespace, more: Amounts) -> Result<(), ApplyError> {
     let used = amounts(head, rows, Some(&namespace.name))?.into_values().next().unwrap_or_default();
     for ((Dimension { name, text }, max), (used, more)) in
         limits(namespace).into_iter().zip(used.0.into_iter().zip(more.0))
     {
         if let Some(max) = max.filter(|max| more > 0 && used.saturating_add(more) > *max) {
             sometimes!("a namespace's quota refused a deployment");
-            return Ok(Err(Reject::Conflict(frozen::namespace::quota_exceeded(
+            return Err(Reject::Conflict(frozen::namespace::quota_exceeded(
                 &namespace.name,
                 text(max),
                 name,
                 text(used),
                 text(more),
-            ))));
+            ))
+            .into());
         }
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 /// A task that reserves nothing would pass any quota.
-fn check_reserves(namespace: &Namespace, task: &TaskSpec) -> Result<(), Reject> {
+fn check_reserves(namespace: &Namespace, task: &TaskSpec) -> Result<(), ApplyError> {
     let quota = namespace.quota.unwrap_or_default();
     let wanted = task.resources.unwrap_or_default();
     for (field, max, amount) in
@@ -210,14 +212,12 @@ pub(super) fn check_task(
     rows: &impl Read,
     namespace: &Namespace,
     task: &TaskSpec,
-) -> Result<Result<(), Reject>, Fault> {
+) -> Result<(), ApplyError> {
     if !is_limited(namespace) {
-        return Ok(Ok(()));
+        return Ok(());
     }
-    match check_reserves(namespace, task) {
-        Ok(()) => check(head, rows, namespace, Amounts::of_task(task.resources.unwrap_or_default())),
-        Err(reject) => Ok(Err(reject)),
-    }
+    check_reserves(namespace, task)?;
+    check(head, rows, namespace, Amounts::of_task(task.resources.unwrap_or_default()))
 }
 
 pub(super) fn check_job(
@@ -226,22 +226,17 @@ pub(super) fn check_job(
     namespace: &Namespace,
     before: Option<&Job>,
     spec: &JobSpec,
-) -> Result<Result<(), Reject>, Fault> {
+) -> Result<(), ApplyError> {
     if !is_limited(namespace) {
-        return Ok(Ok(()));
+        return Ok(());
     }
     if spec.overlap && !spec.schedule.is_empty() {
         let why = frozen::namespace::overlap_under_quota(&namespace.name);
-        return Ok(invalid("overlap", why));
+        return invalid("overlap", why);
     }
-    if let Err(reject) = spec.steps.iter().flat_map(|step| &step.task).try_for_each(|it| check_reserves(namespace, it))
-    {
-        return Ok(Err(reject));
-    }
+    spec.steps.iter().flat_map(|step| &step.task).try_for_each(|it| check_reserves(namespace, it))?;
     let earlier = before.map(|job| job::spec(rows, job)).transpose()?;
-    if let Err(reject) = check_states_disk(namespace, earlier.as_ref(), spec) {
-        return Ok(Err(reject));
-    }
+    check_states_disk(namespace, earlier.as_ref(), spec)?;
     // A new version takes over what the job has, unless it runs beside the earlier runs. One old version of a
     // deployment may stay beyond the quota, but no second one.
     let program = service::program_of(spec);
@@ -257,22 +252,17 @@ pub(super) fn check_job(
     let wanted = of_spec(head, rows, spec)?;
     let more = wanted.max(rollback).with(had, u64::saturating_sub);
     // The refusal explains any part of the amount that the specification does not show.
-    Ok(match check(head, rows, namespace, more)? {
-        Err(Reject::Conflict(why)) if before.is_some_and(is_further) => {
-            Err(Reject::Conflict(frozen::namespace::old_versions_count(&why)))
+    match check(head, rows, namespace, more) {
+        Err(ApplyError::Refused(Reject::Conflict(why))) if before.is_some_and(is_further) => {
+            conflict(frozen::namespace::old_versions_count(&why))
         }
-        Err(Reject::Conflict(why)) if wanted.max(rollback).0 != wanted.0 => {
-            Err(Reject::Conflict(frozen::namespace::rollback_counts(&why)))
+        Err(ApplyError::Refused(Reject::Conflict(why))) if wanted.max(rollback).0 != wanted.0 => {
+            conflict(frozen::namespace::rollback_counts(&why))
         }
         verdict => verdict,
-    })
+    }
 }
 
-pub(super) fn check_trigger(
-    head: &Head,
-    rows: &impl Read,
-    namespace: &Namespace,
-    job: &Job,
-) -> Result<Result<(), Reject>, Fault> {
+pub(super) fn check_trigger(head: &Head, rows: &impl Read, namespace: &Namespace, job: &Job) -> Result<(), ApplyError> {
     check_job(head, rows, namespace, Some(job), &job::spec(rows, job)?)
 }

@@ -12,11 +12,10 @@ use cairn_model::rules::service::owns_volume;
 use cairn_model::table::Read;
 
 use super::{account, blobs, quota};
+use crate::error::ApplyError;
 use crate::rows::{job, volume};
 use crate::schema::JOBS;
 use crate::wording::frozen;
-
-type Verdict = Result<Result<(), Reject>, Fault>;
 
 pub(crate) fn quota_of(rows: &impl Read, namespace: &str) -> Result<StoreQuota, Fault> {
     Ok(super::find(rows, namespace)?.and_then(|row| row.store_quota).unwrap_or_default())
@@ -58,36 +57,41 @@ pub(crate) fn check_share(
     (what, limit): (&str, u64),
     more: u64,
     used: impl FnOnce() -> Result<u64, Fault>,
-) -> Verdict {
+) -> Result<(), ApplyError> {
     // What adds nothing passes, also in a namespace that is above its share.
     if more == 0 {
-        return Ok(Ok(()));
+        return Ok(());
     }
-    let Some(percent) = quota_of(rows, namespace)?.share_percent else { return Ok(Ok(())) };
+    let Some(percent) = quota_of(rows, namespace)?.share_percent else { return Ok(()) };
     let wanted = used()? + more;
     let max = limit * percent / 100;
-    Ok(if wanted > max { Err(exceeded(namespace, what, "share", wanted, max)) } else { Ok(()) })
+    if wanted > max { Err(exceeded(namespace, what, "share", wanted, max).into()) } else { Ok(()) }
 }
 
-pub(super) fn check_task(rows: &impl Read, namespace: &str, input_bytes: u64) -> Verdict {
-    let tasks = check_share(rows, namespace, (frozen::limit::LIVE_TASKS, TASKS_LIVE_MAX), 1, || {
+pub(super) fn check_task(rows: &impl Read, namespace: &str, input_bytes: u64) -> Result<(), ApplyError> {
+    check_share(rows, namespace, (frozen::limit::LIVE_TASKS, TASKS_LIVE_MAX), 1, || {
         quota::live_tasks(rows, namespace)
     })?;
     let inputs = || Ok(account::of_namespace(rows, namespace)?.input_bytes);
-    Ok(tasks.and(check_share(rows, namespace, (frozen::limit::INPUT_BYTES, INPUTS_BYTES_MAX), input_bytes, inputs)?))
+    check_share(rows, namespace, (frozen::limit::INPUT_BYTES, INPUTS_BYTES_MAX), input_bytes, inputs)
 }
 
-pub(super) fn check_job(rows: &impl Read, namespace: &str, before: Option<&Job>, spec: &JobSpec) -> Verdict {
+pub(super) fn check_job(
+    rows: &impl Read,
+    namespace: &str,
+    before: Option<&Job>,
+    spec: &JobSpec,
+) -> Result<(), ApplyError> {
     if before.is_none()
         && let Some(max) = quota_of(rows, namespace)?.jobs
     {
         let jobs = jobs_of(rows, namespace)?.len() as u64;
         if jobs >= max {
-            return Ok(Err(exceeded(namespace, "jobs", "jobs", jobs + 1, max)));
+            return Err(exceeded(namespace, "jobs", "jobs", jobs + 1, max).into());
         }
     }
     if volumes_of(spec) == 0 {
-        return Ok(Ok(()));
+        return Ok(());
     }
     let by_job = volumes(rows, namespace)?;
     let more = volumes_of(spec).saturating_sub(by_job.get(&spec.name).copied().unwrap_or(0));
@@ -97,7 +101,7 @@ pub(super) fn check_job(rows: &impl Read, namespace: &str, before: Option<&Job>,
 }
 
 /// Checks that a namespace may have one more volume. Those that restores have replaced count, too.
-pub(super) fn check_volume(rows: &impl Read, namespace: &str) -> Verdict {
+pub(super) fn check_volume(rows: &impl Read, namespace: &str) -> Result<(), ApplyError> {
     check_share(rows, namespace, (frozen::limit::SERVICE_VOLUMES, SERVICE_VOLUMES_MAX as u64), 1, || {
         let replaced = volume::all(rows)?.iter().filter(|it| it.is_replaced && super::of(&it.job) == namespace).count();
         Ok(volumes(rows, namespace)?.values().sum::<u64>() + replaced as u64)

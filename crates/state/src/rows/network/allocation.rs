@@ -2,14 +2,14 @@
 
 use std::net::Ipv4Addr;
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::limits::NETWORK_ADDRESSES_MAX;
 use cairn_model::proto::v1::{Allocation, Guest, Interface, JobSpec, Network, Shape};
-use cairn_model::rules::network::invalid;
 use cairn_model::rules::network::pool::{Pool, parse_address};
 use cairn_model::table::Read;
 
 use super::{containers, find, not_found};
+use crate::error::{ApplyError, conflict, invalid};
 use crate::rows::{job, namespace, service, vm};
 use crate::wording::frozen;
 
@@ -38,10 +38,8 @@ pub(crate) fn shape(rows: &impl Read, spec: &JobSpec) -> Result<Option<Shape>, F
 }
 
 /// Decides which address a job has after a put.
-pub fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<Result<Outcome, Reject>, Fault> {
-    if let Err(reject) = containers::check_put(rows, spec)? {
-        return Ok(Err(reject));
-    }
+pub fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<Outcome, ApplyError> {
+    containers::check_put(rows, spec)?;
     let name = &spec.name;
     let before = job::find(rows, name)?.map(|job| job::spec(rows, &job)).transpose()?;
     let has = before.map(|before| of_job(rows, &before)).transpose()?.flatten();
@@ -53,39 +51,36 @@ pub fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<Result<Outcome, Rej
         (has, wants) => has.is_none() && wants.is_none(),
     };
     if keeps {
-        return Ok(Ok(Outcome::Keeps));
+        return Ok(Outcome::Keeps);
     }
     let mut address = None;
     if let Some(guest) = wants {
         let namespace = namespace::of(name);
         let Some(network) = find(rows, &guest.network)?.filter(|network| network.namespace() == namespace) else {
-            return Ok(Err(not_found(&frozen::noun::in_namespace(&guest.network, namespace))));
+            return Err(not_found(&frozen::noun::in_namespace(&guest.network, namespace)).into());
         };
         if network.is_for_containers() {
-            return Ok(invalid("vm.network", frozen::network::is_for_containers(&guest.network)));
+            return invalid("vm.network", frozen::network::is_for_containers(&guest.network));
         }
-        match choose(&network, &network.pool()?, guest) {
-            Ok(chosen) => address = Some(chosen),
-            Err(reject) => return Ok(Err(reject)),
-        }
+        address = Some(choose(&network, &network.pool()?, guest)?);
     }
     if service::is_live(rows, name)? {
         let why = frozen::network::vm_must_be_off(name);
-        return Ok(Err(Reject::Conflict(why)));
+        return conflict(why);
     }
-    Ok(Ok(Outcome::Changes(address)))
+    Ok(Outcome::Changes(address))
 }
 
-fn choose(network: &Network, pool: &Pool, guest: &Guest) -> Result<Ipv4Addr, Reject> {
+fn choose(network: &Network, pool: &Pool, guest: &Guest) -> Result<Ipv4Addr, ApplyError> {
     let name = network.name();
-    let conflict = |why: String| Reject::Conflict(frozen::network::address_conflict(name, &why));
+    let refuse = |why: String| conflict(frozen::network::address_conflict(name, &why));
     if network.allocations.len() >= NETWORK_ADDRESSES_MAX {
-        return Err(conflict(frozen::network::too_many_addresses(NETWORK_ADDRESSES_MAX)));
+        return refuse(frozen::network::too_many_addresses(NETWORK_ADDRESSES_MAX));
     }
     if guest.address.is_empty() {
         let first = pool.free(network.taken()).first().map(|free| Ipv4Addr::from(*free.start()));
         sometimes!(first.is_none(), "a network had no free address");
-        return first.ok_or_else(|| conflict(frozen::network::range_full(pool.range)));
+        return first.map_or_else(|| refuse(frozen::network::range_full(pool.range)), Ok);
     }
     let address = parse_address("vm.address", &guest.address)?;
     if !pool.usable().contains(&address) {
@@ -94,9 +89,9 @@ fn choose(network: &Network, pool: &Pool, guest: &Guest) -> Result<Ipv4Addr, Rej
     }
     match network.allocations.iter().find(|it| it.address == address.to_bits()) {
         Some(Allocation { job, lost_on, .. }) if job.is_empty() => {
-            Err(conflict(frozen::network::address_held(address, lost_on)))
+            refuse(frozen::network::address_held(address, lost_on))
         }
-        Some(Allocation { job, .. }) => Err(conflict(frozen::network::address_taken(address, job))),
+        Some(Allocation { job, .. }) => refuse(frozen::network::address_taken(address, job)),
         None => Ok(address),
     }
 }

@@ -15,6 +15,7 @@ use cairn_model::table::Read;
 use ipnet::Ipv4Net;
 
 use super::all;
+use crate::error::ApplyError;
 use crate::rows::{member, namespace, service};
 use crate::wording::frozen;
 
@@ -67,13 +68,14 @@ pub(crate) fn entry(spec: &JobSpec) -> Option<NetworkService> {
 }
 
 /// Refuses a service that would get no address.
-pub(super) fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
-    let Some(wanted) = entry(spec) else { return Ok(Ok(())) };
-    Ok(Err(Reject::Conflict(match find_or_plan(rows, namespace::of(&spec.name))? {
-        Some(it) if it.services.iter().any(|one| one.name == wanted.name) || it.free_count()? > 0 => return Ok(Ok(())),
+pub(super) fn check_put(rows: &impl Read, spec: &JobSpec) -> Result<(), ApplyError> {
+    let Some(wanted) = entry(spec) else { return Ok(()) };
+    Err(Reject::Conflict(match find_or_plan(rows, namespace::of(&spec.name))? {
+        Some(it) if it.services.iter().any(|one| one.name == wanted.name) || it.free_count()? > 0 => return Ok(()),
         Some(it) => frozen::network::no_free_address(it.name()),
         None => frozen::network::no_free_range(RANGES),
-    })))
+    })
+    .into())
 }
 
 /// A network's services, each with the instances that take its connections.

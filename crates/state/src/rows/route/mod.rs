@@ -19,7 +19,7 @@ use cairn_model::rules::route::{PROXY_JOB, options_of};
 use cairn_model::table::Read;
 use cairn_model::wire::Wire as _;
 
-pub use self::permit::{check_plan, rule_warnings};
+pub use self::permit::{check_job, rule_warnings};
 pub use self::reserve::port_warnings;
 use crate::rows::{job, publish, secret, service, task};
 use crate::schema::{ACME_ACCOUNT, CERTIFICATE_ORDERS, DOMAIN_GRANTS, PORT_CLAIMS, ROUTE_CLAIMS};

@@ -11,21 +11,20 @@
 
 use std::collections::BTreeSet;
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::proto::v1::{CertificateFacts, ChangeSecret, DomainGrant, Head, JobSpec, RouteClaim};
 use cairn_model::rules::namespace;
 use cairn_model::rules::route::{self, PROXY_JOB, covers, is_local, is_within, options_of, rule};
 use cairn_model::table::Read;
 
 use super::shares;
+use crate::error::ApplyError;
 use crate::rows::{calendar, job, secret};
 use crate::schema::{FORMER_CLAIMS, PORT_CLAIMS};
 use crate::wording::RefusalDetail;
 
 /// A CA's clock may be ahead of the cluster's.
 const CLOCK_MARGIN_MS: u64 = 300_000;
-
-pub(super) type Verdict = Result<(), RefusalDetail<'static>>;
 
 /// What decides about one caller's hosts in one namespace.
 struct Hosts<'a> {
@@ -46,7 +45,7 @@ impl<'a> Hosts<'a> {
         Ok(Self { today_ms, claims, grants, namespace, is_root, former: own.map(|claim| claim.host).collect() })
     }
 
-    fn check(&self, host: &str) -> Verdict {
+    fn check(&self, host: &str) -> Result<(), RefusalDetail<'static>> {
         let grants = self.grants.iter().filter(|grant| is_within(host, &grant.domain));
         let is_allowed = match grants.max_by_key(|it| (it.domain.len(), it.namespace == self.namespace)) {
             Some(grant) => grant.namespace == self.namespace,
@@ -73,7 +72,12 @@ impl<'a> Hosts<'a> {
 
     /// Checks the certificate of a route. The names in `known` were allowed before, and stay so until another namespace
     /// routes them.
-    fn check_certificate(&self, claim: &RouteClaim, facts: Option<&CertificateFacts>, known: &[String]) -> Verdict {
+    fn check_certificate(
+        &self,
+        claim: &RouteClaim,
+        facts: Option<&CertificateFacts>,
+        known: &[String],
+    ) -> Result<(), RefusalDetail<'static>> {
         let secret = claim.certificate.clone();
         let Some(CertificateFacts { names, error, not_before_ms, not_after_ms, .. }) = facts else {
             return Err(RefusalDetail::NoCertificate { secret });
@@ -99,7 +103,7 @@ impl<'a> Hosts<'a> {
         names.iter().filter(|name| !known.contains(name) || is_foreign(name)).try_for_each(|name| self.check(name))
     }
 
-    fn check_claim(&self, claim: &RouteClaim, facts: Option<&CertificateFacts>) -> Verdict {
+    fn check_claim(&self, claim: &RouteClaim, facts: Option<&CertificateFacts>) -> Result<(), RefusalDetail<'static>> {
         match self.claims.iter().find(|other| other.host == claim.host && other.path == claim.path) {
             Some(other) if other.job != claim.job => {
                 return Err(RefusalDetail::RouteTaken { route: claim.name(), job: other.job.clone() });
@@ -117,54 +121,48 @@ impl<'a> Hosts<'a> {
 }
 
 /// Checks the routes and the fixed ports of a job that is put.
-pub(crate) fn check_job(head: &Head, rows: &impl Read, spec: &JobSpec, is_root: bool) -> Result<Verdict, Fault> {
+pub fn check_job(head: &Head, rows: &impl Read, spec: &JobSpec, is_root: bool) -> Result<(), ApplyError> {
     if !is_root && options_of(spec).is_some_and(|options| options.proxy.is_some()) {
-        return Ok(Err(RefusalDetail::ProxyNeedsRoot { job: PROXY_JOB }));
+        return Err(RefusalDetail::ProxyNeedsRoot { job: PROXY_JOB }.into());
     }
     let wanted = route::claims(spec);
     if let Some(raw) = wanted.iter().find(|claim| claim.has_raw_path)
         && super::proxy(rows)?.is_some_and(|(_, proxy)| !options_of(&proxy).is_some_and(route::has_raw_paths))
     {
-        return Ok(Err(RefusalDetail::NoRawPaths { route: raw.name() }));
+        return Err(RefusalDetail::NoRawPaths { route: raw.name() }.into());
     }
     if !wanted.is_empty() {
         let hosts = Hosts::read(head, rows, namespace::of(&spec.name), is_root)?;
         for claim in &wanted {
             let facts = secret::find(rows, &claim.certificate)?.and_then(|row| row.certificate);
-            if let Err(refusal) = hosts.check_claim(claim, facts.as_ref()) {
-                return Ok(Err(refusal));
-            }
+            hosts.check_claim(claim, facts.as_ref())?;
         }
-        if let Err(refusal) = shares::check_routes(head, rows, &hosts.claims, &wanted)? {
-            return Ok(Err(refusal));
-        }
+        shares::check_routes(head, rows, &hosts.claims, &wanted)?;
     }
     check_ports(head, rows, spec)
 }
 
 /// A port that is open on every worker leaves no worker for another job with that number.
-fn check_ports(head: &Head, rows: &impl Read, spec: &JobSpec) -> Result<Verdict, Fault> {
+fn check_ports(head: &Head, rows: &impl Read, spec: &JobSpec) -> Result<(), ApplyError> {
     let has_port =
         |spec: &JobSpec, number| options_of(spec).is_some_and(|it| it.ports.iter().any(|port| port.number == number));
     let stored = PORT_CLAIMS.all().values(rows)?;
     if let Some(claim) = stored.iter().find(|claim| claim.job != spec.name && has_port(spec, claim.number)) {
-        return Ok(Err(RefusalDetail::PortTaken { port: claim.number.into(), job: claim.job.clone() }));
+        return Err(RefusalDetail::PortTaken { port: claim.number.into(), job: claim.job.clone() }.into());
     }
     let mut added = route::port_claims(spec);
     added.retain(|claim| !stored.contains(claim));
     if added.is_empty() {
-        return Ok(Ok(()));
+        return Ok(());
     }
-    if let Err(refusal) = shares::check_ports(head, rows, &stored, &added)? {
-        return Ok(Err(refusal));
-    }
+    shares::check_ports(head, rows, &stored, &added)?;
     for other in job::all(rows)?.into_iter().filter(|other| other.name != spec.name && !other.stopped) {
         let theirs = job::spec(rows, &other)?;
         if let Some(claim) = added.iter().find(|claim| has_port(&theirs, claim.number)) {
-            return Ok(Err(RefusalDetail::PortTaken { port: claim.number.into(), job: other.name }));
+            return Err(RefusalDetail::PortTaken { port: claim.number.into(), job: other.name }.into());
         }
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 /// Checks that a secret's new value still suits the routes that have it as their certificate.
@@ -173,17 +171,12 @@ pub(crate) fn check_secret(
     rows: &impl Read,
     change: &ChangeSecret,
     is_root: bool,
-) -> Result<Verdict, Fault> {
+) -> Result<(), ApplyError> {
     let name = namespace::qualify("", &change.name);
     let hosts = Hosts::read(head, rows, namespace::of(&name), is_root)?;
     let known = super::certificate(rows, &name)?.unwrap_or_default().names;
     let mut users = hosts.claims.iter().filter(|claim| claim.certificate == name);
-    Ok(users.try_for_each(|claim| hosts.check_certificate(claim, change.certificate.as_ref(), &known)))
-}
-
-/// Why a job's routes or ports would be refused.
-pub fn check_plan(head: &Head, rows: &impl Read, spec: &JobSpec, is_root: bool) -> Result<Result<(), Reject>, Fault> {
-    Ok(check_job(head, rows, spec, is_root)?.map_err(|refusal| refusal.reject()))
+    Ok(users.try_for_each(|claim| hosts.check_certificate(claim, change.certificate.as_ref(), &known))?)
 }
 
 /// What would be refused if a service's `rule` were a route. It reads all jobs.

@@ -13,7 +13,7 @@ use cairn_model::rules::task::SHARED_PROXY;
 use cairn_model::rules::{format, namespace};
 use cairn_model::table::Read;
 
-use super::permit::Verdict;
+use crate::error::ApplyError;
 use crate::rows::namespace::store::quota_of;
 use crate::rows::{service, task, worker};
 use crate::wording::RefusalDetail;
@@ -24,24 +24,26 @@ pub(super) fn check_routes(
     rows: &impl Read,
     stored: &[RouteClaim],
     wanted: &[RouteClaim],
-) -> Result<Verdict, Fault> {
+) -> Result<(), ApplyError> {
     let count = BTreeSet::from_iter(stored.iter().chain(wanted).map(RouteClaim::name)).len();
-    let too_many = |limit: usize| Err(RefusalDetail::TooManyRoutes { count: count as u64, limit: limit as u64 });
+    let too_many = |limit: usize| Err(RefusalDetail::TooManyRoutes { count: count as u64, limit: limit as u64 }.into());
     if head.format < format::SHARED_PROXY {
-        return Ok(if count > OLD_ROUTES_MAX { too_many(OLD_ROUTES_MAX) } else { Ok(()) });
+        return if count > OLD_ROUTES_MAX { too_many(OLD_ROUTES_MAX) } else { Ok(()) };
     }
     // A job keeps the routes that it has.
     let added = count.saturating_sub(stored.len());
     if added == 0 {
-        return Ok(Ok(()));
+        return Ok(());
     }
     if count > ROUTES_MAX {
-        return Ok(too_many(ROUTES_MAX));
+        return too_many(ROUTES_MAX);
     }
     if count > OLD_ROUTES_MAX
         && let Some(worker) = old_proxy_worker(rows)?
     {
-        return Ok(Err(RefusalDetail::RoutesNeedUpgrade { count: count as u64, limit: OLD_ROUTES_MAX as u64, worker }));
+        return Err(
+            RefusalDetail::RoutesNeedUpgrade { count: count as u64, limit: OLD_ROUTES_MAX as u64, worker }.into()
+        );
     }
     let within = namespace::of(&wanted[0].job);
     let own = stored.iter().filter(|claim| namespace::of(&claim.job) == within).count();
@@ -58,30 +60,30 @@ pub(super) fn check_ports(
     rows: &impl Read,
     stored: &[PortClaim],
     added: &[PortClaim],
-) -> Result<Verdict, Fault> {
+) -> Result<(), ApplyError> {
     let has_shares = head.format >= format::SHARED_PROXY;
     let limit = if has_shares { FORWARDED_PORTS_MAX } else { OLD_FORWARDED_PORTS_MAX };
     if stored.len() + added.len() > limit {
-        return Ok(Err(RefusalDetail::TooManyForwards { limit: limit as u64 }));
+        return Err(RefusalDetail::TooManyForwards { limit: limit as u64 }.into());
     }
     if !has_shares {
-        return Ok(Ok(()));
+        return Ok(());
     }
     let within = namespace::of(&added[0].job);
     let own = stored.iter().filter(|claim| namespace::of(&claim.job) == within).count();
     check_share(rows, within, "ports on every worker", own + added.len(), limit)
 }
 
-fn check_share(rows: &impl Read, within: &str, what: &'static str, count: usize, all: usize) -> Result<Verdict, Fault> {
+fn check_share(rows: &impl Read, within: &str, what: &'static str, count: usize, all: usize) -> Result<(), ApplyError> {
     let percent = quota_of(rows, within)?.share_percent.unwrap_or(u64::MAX).min(ROUTES_PERCENT_MAX);
     let (namespace, count, limit) = (within.into(), count as u64, all as u64 * percent / 100);
-    Ok(if count <= limit {
+    if count <= limit {
         Ok(())
     } else if percent < ROUTES_PERCENT_MAX {
-        Err(RefusalDetail::RouteShareExceeded { namespace, what, count, limit })
+        Err(RefusalDetail::RouteShareExceeded { namespace, what, count, limit }.into())
     } else {
-        Err(RefusalDetail::RoutesOfOneNamespace { namespace, what, count, limit })
-    })
+        Err(RefusalDetail::RoutesOfOneNamespace { namespace, what, count, limit }.into())
+    }
 }
 
 /// A worker that runs a proxy, and cannot receive a large table.

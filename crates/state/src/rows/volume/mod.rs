@@ -14,7 +14,7 @@ pub(crate) mod reserves;
 pub(crate) mod target;
 pub mod turns;
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{Job, JobSpec, Placement, Shape, Task, Volume};
@@ -24,6 +24,7 @@ use cairn_model::table::Read;
 pub use self::copies::{list, work};
 pub use self::places::is_full;
 pub(crate) use self::places::of_place;
+use crate::error::{ApplyError, conflict};
 use crate::rows::{job, member, service, vm};
 use crate::schema::VOLUME_ROWS;
 use crate::wording::frozen;
@@ -110,9 +111,9 @@ pub fn waits_for(task: &Task) -> Option<&str> {
 }
 
 /// Refuses a specification that would lose data of the job's volume.
-pub(crate) fn check_put(rows: &impl Read, job: Option<&Job>, spec: &JobSpec) -> Result<Result<(), Reject>, Fault> {
-    let Some(guest) = vm::of(spec) else { return Ok(Ok(())) };
-    let conflict = |why: String| Ok(Err(Reject::Conflict(format!("{}: {why}", spec.name))));
+pub(crate) fn check_put(rows: &impl Read, job: Option<&Job>, spec: &JobSpec) -> Result<(), ApplyError> {
+    let Some(guest) = vm::of(spec) else { return Ok(()) };
+    let refuse = |why: String| conflict(format!("{}: {why}", spec.name));
     let own = job.map_or("", |job| &job.volume);
     let wanted = &guest.volume;
     // A VM's file goes on naming the volume that it has adopted, also after a restore has replaced that.
@@ -120,26 +121,26 @@ pub(crate) fn check_put(rows: &impl Read, job: Option<&Job>, spec: &JobSpec) -> 
         find_any(rows, wanted)?.is_some_and(|it| it.is_replaced && it.job == spec.name && !own.is_empty());
     if !wanted.is_empty() && wanted != own && !is_replaced {
         if !own.is_empty() {
-            return conflict(frozen::volume::cannot_be_replaced(own, wanted));
+            return refuse(frozen::volume::cannot_be_replaced(own, wanted));
         }
         if let Some(other) = find(rows, wanted)? {
-            return conflict(frozen::volume::belongs_to(wanted, &other.job));
+            return refuse(frozen::volume::belongs_to(wanted, &other.job));
         }
         if copies::of_volume(rows, wanted)?.iter().all(|(_, copy)| copy.is_directory) {
-            return conflict(frozen::volume::no_copy_with_disk(wanted));
+            return refuse(frozen::volume::no_copy_with_disk(wanted));
         }
     }
-    let Some(Volume { manifest: Some(manifest), attempt, .. }) = find(rows, own)? else { return Ok(Ok(())) };
+    let Some(Volume { manifest: Some(manifest), attempt, .. }) = find(rows, own)? else { return Ok(()) };
     // After a rollback the specification in force may name a smaller size than the disk has.
     let in_force = job.map(|job| job::spec(rows, job)).transpose()?;
     let is_resized = in_force.as_ref().and_then(vm::of).is_none_or(|before| before.disk_bytes != guest.disk_bytes);
     // Sizes are rounded up to whole sectors.
     if is_resized && guest.disk_bytes > 0 && guest.disk_bytes.next_multiple_of(512) < manifest.disk_bytes {
         let [wanted, has] = [guest.disk_bytes, manifest.disk_bytes].map(|bytes| bytes >> 20);
-        return conflict(frozen::volume::cannot_shrink(has, wanted));
+        return refuse(frozen::volume::cannot_shrink(has, wanted));
     }
     match manifest.check_saved_memory(&Shape::of(guest)) {
-        Err(why) if attempt == 0 => conflict(why),
-        _ => Ok(Ok(())),
+        Err(why) if attempt == 0 => refuse(why),
+        _ => Ok(()),
     }
 }

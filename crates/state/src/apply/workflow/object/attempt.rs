@@ -33,6 +33,7 @@ use crate::apply::workflow::end::end;
 use crate::apply::workflow::record::{be_stuck, fullness};
 use crate::apply::workflow::run::{self, append, derived_key, has_large_runs, put, set_timer, short, take, value_max};
 use crate::apply::workflow::{effect, host, overflow, pause, quarantine, space};
+use crate::error::{ApplyError, catch, conflict};
 use crate::rows::workflow::has_entry;
 use crate::rows::workflow::object::{CANCELLED, OVER_LIMIT, permission_to_call};
 use crate::rows::{self, calendar, task};
@@ -61,13 +62,13 @@ pub(crate) fn on_progress(
     let actor = Actor { user, namespace: Some(deployment.namespace.clone()) };
     let mut refused = None;
     for operation in &progress.operations {
-        let checked = check(apply, &run, record, operation).and(share::check(apply, &run.workflow, false)?);
+        let checked = check(apply, &run, record, operation).and(catch(share::check(apply, &run.workflow, false))?);
         let reaches_runs = checked.is_ok() && operate::reaches_runs(operation);
         if reaches_runs {
             put(apply, &mut run)?;
         }
         let done = match checked {
-            Ok(()) => operate::perform(apply, &run, operation, (&actor, run.entries))?
+            Ok(()) => catch(operate::perform(apply, &run, operation, (&actor, run.entries)))?
                 .or_else(|reject| cancelled_call(&run, operation).ok_or(reject)),
             Err(reject) => Err(reject),
         };
@@ -298,9 +299,9 @@ pub(crate) fn on_resumed(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fau
 }
 
 /// Moves a call to a deployment, or with 0 to the one that gets new calls. Returns false if it is there already.
-pub(crate) fn move_to(apply: &mut Apply<'_>, run: &mut Run, to: u32) -> Result<Result<bool, String>, Fault> {
+pub(crate) fn move_to(apply: &mut Apply<'_>, run: &mut Run, to: u32) -> Result<bool, ApplyError> {
     if !is_deployed(run) {
-        return Ok(Err(frozen::object::HAS_NO_DEPLOYMENT.into()));
+        return conflict(frozen::object::HAS_NO_DEPLOYMENT);
     }
     let service = rows::workflow::object::directory::service_at(&apply.rows, &run.workflow, to)?
         .filter(|it| it.is_deployed)
@@ -314,13 +315,13 @@ pub(crate) fn move_to(apply: &mut Apply<'_>, run: &mut Run, to: u32) -> Result<R
         if has_handler { rows::workflow::object::directory::deployment(&apply.rows, service.version)? } else { None };
     match target {
         None => {
-            return Ok(Err(frozen::object::move_lacks_handler(&name, &it.handler)));
+            return conflict(frozen::object::move_lacks_handler(&name, &it.handler));
         }
         Some(found) if found.is_standby => {
-            return Ok(Err(frozen::object::move_to_standby(&name)));
+            return conflict(frozen::object::move_to_standby(&name));
         }
-        Some(found) if found.id == run.version => return Ok(Ok(false)),
-        Some(_) if is_executing => return Ok(Err(frozen::object::MOVE_IN_STEP.into())),
+        Some(found) if found.id == run.version => return Ok(false),
+        Some(_) if is_executing => return conflict(frozen::object::MOVE_IN_STEP),
         Some(_) => {}
     }
     (invocation(run).is_pinned, invocation(run).failures) = (true, 0);
@@ -330,7 +331,8 @@ pub(crate) fn move_to(apply: &mut Apply<'_>, run: &mut Run, to: u32) -> Result<R
         host::fence(apply, run);
     }
     // A journal that does not suit the code shows at once, while the old deployment is still there.
-    wake(apply, run).map(|()| Ok(true))
+    wake(apply, run)?;
+    Ok(true)
 }
 
 /// A run's deployment is removed. Unless the run is pinned, the one that gets new calls takes it.

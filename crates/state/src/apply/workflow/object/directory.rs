@@ -9,35 +9,42 @@ use cairn_model::proto::v1::change_deployment::Change;
 use cairn_model::proto::v1::{
     ChangeDeployment, ChangeDeploymentReply, Deployment, DurableService, KeepHost, PutDeployment, RemoveDeployment, Run,
 };
-use cairn_model::rules::workflow::invalid;
+
 use cairn_model::table::Read;
 
 use super::{attempt, counters_mut, edit, jobs, names};
 use crate::apply::Apply;
 use crate::apply::workflow::host;
 use crate::apply::workflow::run::{self, has_large_runs, take_listed};
+use crate::error::{ApplyError, catch, conflict, invalid};
 use crate::rows::namespace::{self, store};
 use crate::rows::workflow::object::directory::{all, deployment, first_run, is_current, service, service_at, shown};
-use crate::rows::workflow::object::{self, Refusable, counters};
+use crate::rows::workflow::object::{self, counters};
 use crate::rows::{self, calendar};
 use crate::schema::{
     DEPLOYMENTS, DURABLE_SERVICES, NOTICES, Notice, NoticeKey, PINNED_RUNS, PinKey, RunKey, ServiceKey,
 };
 use crate::wording::frozen;
 
-pub(crate) fn change_deployment(apply: &mut Apply<'_>, change: &ChangeDeployment) -> Refusable<ChangeDeploymentReply> {
+pub(crate) fn change_deployment(
+    apply: &mut Apply<'_>,
+    change: &ChangeDeployment,
+) -> Result<ChangeDeploymentReply, ApplyError> {
     match &change.change {
         Some(Change::Put(it)) => put_url(apply, it),
         Some(Change::Remove(it)) => remove_asked(apply, it),
         Some(Change::DeleteObjects(it)) => edit::delete(apply, it),
         Some(Change::SetState(it)) => edit::set(apply, it),
-        Some(Change::Register(it)) => jobs::register(apply, it).map(|()| Ok(ChangeDeploymentReply::default())),
-        None => Err(Fault::new("the log holds a change of a deployment that this version does not know")),
+        Some(Change::Register(it)) => {
+            jobs::register(apply, it)?;
+            Ok(ChangeDeploymentReply::default())
+        }
+        None => Err(Fault::new("the log holds a change of a deployment that this version does not know").into()),
     }
 }
 
 /// Adds the deployment of a URL, or replaces it.
-fn put_url(apply: &mut Apply<'_>, asked: &PutDeployment) -> Refusable<ChangeDeploymentReply> {
+fn put_url(apply: &mut Apply<'_>, asked: &PutDeployment) -> Result<ChangeDeploymentReply, ApplyError> {
     let new = Deployment { job: String::new(), is_standby: false, ..asked.deployment.clone().unwrap_or_default() };
     let old = all(&apply.rows)?.into_iter().find(|old| old.job.is_empty() && old.url == new.url);
     let is_new = old.is_none();
@@ -47,10 +54,8 @@ fn put_url(apply: &mut Apply<'_>, asked: &PutDeployment) -> Refusable<ChangeDepl
         _ => Vec::new(),
     };
     let written = put(apply, (old, new), &asked.services)?;
-    if let Ok(it) = &written {
-        activate(apply, it.id, &known)?;
-    }
-    Ok(written.map(|it| ChangeDeploymentReply { deployment: Some(shown(it)), is_new, ..Default::default() }))
+    activate(apply, written.id, &known)?;
+    Ok(ChangeDeploymentReply { deployment: Some(shown(written)), is_new, ..Default::default() })
 }
 
 /// Writes a deployment and its services. It gets no new calls until it is [activated](activate).
@@ -58,33 +63,29 @@ pub(super) fn put(
     apply: &mut Apply<'_>,
     (old, mut new): (Option<Deployment>, Deployment),
     services: &[DurableService],
-) -> Refusable<Deployment> {
+) -> Result<Deployment, ApplyError> {
     if namespace::find(&apply.rows, &new.namespace)?.is_none() {
-        return Ok(Err(Reject::NotFound(frozen::noun::namespace(&new.namespace))));
+        return Err(Reject::NotFound(frozen::noun::namespace(&new.namespace)).into());
     }
     if !new.role.is_empty() && !apply.auth.has_role(&new.role) {
-        return Ok(Err(Reject::NotFound(frozen::noun::role(&new.role))));
+        return Err(Reject::NotFound(frozen::noun::role(&new.role)).into());
     }
     for service in services {
-        if let Err(reject) = names::check(apply, service, &new)? {
-            return Ok(Err(reject));
-        }
+        names::check(apply, service, &new)?;
     }
     let used = || Ok(all(&apply.rows)?.iter().filter(|it| it.namespace == new.namespace).count() as u64);
-    let within_share = store::check_share(
+    store::check_share(
         &apply.rows,
         &new.namespace,
         ("deployments", DEPLOYMENTS_MAX.into()),
         old.is_none().into(),
         used,
     )?;
-    if let Err(reject) = within_share.and(names::check_share(&apply.rows, &new.namespace, services)?) {
-        return Ok(Err(reject));
-    }
+    names::check_share(&apply.rows, &new.namespace, services)?;
     (new.id, new.added_at_ms) = match &old {
         Some(old) => (old.id, old.added_at_ms),
         None if counters(&apply.head).deployments >= DEPLOYMENTS_MAX => {
-            return Ok(Err(Reject::LimitReached { what: "deployments".into(), limit: DEPLOYMENTS_MAX.into() }));
+            return Err(Reject::LimitReached { what: "deployments".into(), limit: DEPLOYMENTS_MAX.into() }.into());
         }
         None => {
             let now = calendar::now(&apply.head).unwrap_or_default().0;
@@ -114,7 +115,7 @@ pub(super) fn put(
     if has_large_runs(apply) {
         announce(apply, new.id, Notice::Changed)?;
     }
-    Ok(Ok(new))
+    Ok(new)
 }
 
 /// Sends the new calls of its services to a deployment, except those of `kept` that go elsewhere.
@@ -132,7 +133,7 @@ pub(super) fn activate(apply: &mut Apply<'_>, id: u32, kept: &[String]) -> Resul
 
         // A host may have taken the name while this deployment stood by.
         if let Some(row) = service_at(&apply.rows, name, id)?
-            && names::check(apply, &row, &found)?.is_ok()
+            && catch(names::check(apply, &row, &found))?.is_ok()
         {
             DURABLE_SERVICES.put(&mut apply.rows, ServiceKey { name, deployment: 0 }, &row)?;
         }
@@ -143,18 +144,17 @@ pub(super) fn activate(apply: &mut Apply<'_>, id: u32, kept: &[String]) -> Resul
 fn remove_asked(
     apply: &mut Apply<'_>,
     &RemoveDeployment { id, force }: &RemoveDeployment,
-) -> Refusable<ChangeDeploymentReply> {
+) -> Result<ChangeDeploymentReply, ApplyError> {
     let Some(old) = deployment(&apply.rows, id)? else {
-        return Ok(Err(Reject::NotFound(frozen::noun::deployment(id))));
+        return Err(Reject::NotFound(frozen::noun::deployment(id)).into());
     };
-    if let Err(reject) = jobs::check_removal(apply, &old)? {
-        return Ok(Err(reject));
-    }
+    jobs::check_removal(apply, &old)?;
     if !force && let Some(run) = first_run(&apply.rows, id)? {
-        return Ok(Err(Reject::Conflict(frozen::object::deployment_has_runs(id, &run))));
+        return conflict(frozen::object::deployment_has_runs(id, &run));
     }
     jobs::forget(apply, &old)?;
-    remove(apply, id).map(|()| Ok(ChangeDeploymentReply { deployment: Some(shown(old)), ..Default::default() }))
+    remove(apply, id)?;
+    Ok(ChangeDeploymentReply { deployment: Some(shown(old)), ..Default::default() })
 }
 
 pub(super) fn remove(apply: &mut Apply<'_>, id: u32) -> Result<(), Fault> {
@@ -219,7 +219,7 @@ fn remove_service(apply: &mut Apply<'_>, name: &str, id: u32) -> Result<(), Faul
 }
 
 /// Checks that a Rust host serves no name that a deployment has, and no object's name as a workflow.
-pub(crate) fn check_hosted(rows: &impl Read, keep: &KeepHost) -> Refusable<()> {
+pub(crate) fn check_hosted(rows: &impl Read, keep: &KeepHost) -> Result<(), ApplyError> {
     for name in keep.serves.iter().map(|served| &served.workflow) {
         let is_object = keep.objects.iter().any(|object| object.name == *name);
         let why = match service(rows, name)? {
@@ -230,9 +230,9 @@ pub(crate) fn check_hosted(rows: &impl Read, keep: &KeepHost) -> Refusable<()> {
             }
             _ => continue,
         };
-        return Ok(invalid("workflow", why));
+        return invalid("workflow", why);
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 /// Stores the handlers of a Rust host's objects, unless live hosts serve a newer version.

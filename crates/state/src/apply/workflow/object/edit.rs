@@ -8,33 +8,35 @@ use cairn_model::table::Read;
 
 use super::{names, store};
 use crate::apply::Apply;
-use crate::rows::workflow::object::{self, Refusable, counters};
+use crate::error::ApplyError;
+use crate::rows::workflow::object::{self, counters};
 use crate::rows::workflow::{find, settings};
 use crate::rows::{self, damage};
 use crate::schema::{OBJECT_QUEUES, OBJECT_ROWS, Object, ObjectRowKey, Part};
 use crate::wording::frozen;
 
-pub(super) fn set(apply: &mut Apply<'_>, asked: &SetObjectState) -> Refusable<ChangeDeploymentReply> {
+pub(super) fn set(apply: &mut Apply<'_>, asked: &SetObjectState) -> Result<ChangeDeploymentReply, ApplyError> {
     let SetObjectState { service, key, name, value } = asked;
     if object::service(&apply.rows, service)?.is_none_or(|it| it.kind() != durable_service::Kind::Object) {
-        return Ok(Err(Reject::NotFound(frozen::noun::object(service))));
+        return Err(Reject::NotFound(frozen::noun::object(service)).into());
     }
     let object = Object { service, key };
     let one = DeleteObjects { service: service.clone(), key: Some(key.clone()) };
     if let Some(why) = damage::find(&apply.head, &apply.rows, &object.into())? {
-        return Ok(Err(damage::reject(&object.into(), &why)));
+        return Err(damage::reject(&object.into(), &why).into());
     }
     if has_calls(&apply.rows, &one)? {
-        return Ok(Err(busy(&one)));
+        return Err(busy(&one).into());
     }
-    Ok(store::set_state(apply, object, name, value.as_deref())?.map(|()| ChangeDeploymentReply::default()))
+    store::set_state(apply, object, name, value.as_deref())?;
+    Ok(ChangeDeploymentReply::default())
 }
 
 /// Deletes whole objects, as many as one entry may. A call under way has read the state, so it prevents that.
-pub(super) fn delete(apply: &mut Apply<'_>, asked: &DeleteObjects) -> Refusable<ChangeDeploymentReply> {
+pub(super) fn delete(apply: &mut Apply<'_>, asked: &DeleteObjects) -> Result<ChangeDeploymentReply, ApplyError> {
     let service = &asked.service;
     if has_calls(&apply.rows, asked)? {
-        return Ok(Err(busy(asked)));
+        return Err(busy(asked).into());
     }
     let mut reply = ChangeDeploymentReply::default();
     let bytes_before = counters(&apply.head).state_bytes;
@@ -51,7 +53,8 @@ pub(super) fn delete(apply: &mut Apply<'_>, asked: &DeleteObjects) -> Refusable<
         store::clear(apply, object)?;
         reply.deleted += 1;
     }
-    names::release(apply, service).map(|()| Ok(reply))
+    names::release(apply, service)?;
+    Ok(reply)
 }
 
 fn busy(DeleteObjects { service, key }: &DeleteObjects) -> Reject {

@@ -13,7 +13,7 @@ use cairn_model::proto::v1::{
 use cairn_model::rules::damage::Subject;
 use cairn_model::rules::format;
 use cairn_model::rules::workflow::object::{ID_BYTES, OWN_TIMER, check_key, failure, id_of, is_deployed};
-use cairn_model::rules::workflow::{invalid, path};
+use cairn_model::rules::workflow::path;
 use cairn_model::spans;
 use cairn_model::wire::Wire as _;
 
@@ -23,9 +23,10 @@ use crate::apply::workflow::change::{check_live, create};
 use crate::apply::workflow::end::end;
 use crate::apply::workflow::run::{append, clear_timers, has_large_runs, put, set_timer, take_listed};
 use crate::apply::workflow::{host, quarantine, retention, settings};
+use crate::error::{ApplyError, conflict, invalid};
 use crate::rows::namespace::account::{self, Growth};
 use crate::rows::workflow::find;
-use crate::rows::workflow::object::{CANCELLED, Refusable, is_admitted};
+use crate::rows::workflow::object::{CANCELLED, is_admitted};
 use crate::rows::{self, calendar, damage};
 use crate::schema::{OBJECT_QUEUES, Object, Part, RunKey, Topic};
 use crate::wording::frozen;
@@ -34,7 +35,7 @@ use crate::wording::frozen;
 const CYCLE: u32 = 508;
 
 /// Applies a client's call.
-pub(crate) fn invoke_from_outside(apply: &mut Apply<'_>, call: &Invoke, user: &str) -> Refusable<InvokeReply> {
+pub(crate) fn invoke_from_outside(apply: &mut Apply<'_>, call: &Invoke, user: &str) -> Result<InvokeReply, ApplyError> {
     let auth = apply.auth.clone();
 
     let permit = |service: Option<&DurableService>, path: &[u8]| {
@@ -46,9 +47,9 @@ pub(crate) fn invoke_from_outside(apply: &mut Apply<'_>, call: &Invoke, user: &s
             _ => Ok(()),
         }
     };
-    let Ok(id) = call.id[..].try_into() else { return Ok(invalid("id", frozen::object::id_length(ID_BYTES))) };
-    Ok(invoke(apply, call, Origin { id, is_awaited: false, trace: String::new() }, permit)?
-        .map(|it| InvokeReply { id: id_of(&it.id), is_new: it.is_new }))
+    let Ok(id) = call.id[..].try_into() else { return invalid("id", frozen::object::id_length(ID_BYTES)) };
+    let invoked = invoke(apply, call, Origin { id, is_awaited: false, trace: String::new() }, permit)?;
+    Ok(InvokeReply { id: id_of(&invoked.id), is_new: invoked.is_new })
 }
 
 /// What a call has from its caller.
@@ -74,8 +75,8 @@ pub(super) fn invoke(
     apply: &mut Apply<'_>,
     call: &Invoke,
     Origin { id, is_awaited, trace }: Origin,
-    permit: impl FnOnce(Option<&DurableService>, &[u8]) -> Result<(), Reject>,
-) -> Refusable<Invoked> {
+    permit: impl FnOnce(Option<&DurableService>, &[u8]) -> Result<(), ApplyError>,
+) -> Result<Invoked, ApplyError> {
     let HandlerName { service: name, key, handler } = call.target.clone().unwrap_or_default();
     let service = rows::workflow::object::directory::service(&apply.rows, &name)?;
     let missing = || Reject::NotFound(frozen::noun::service(&name));
@@ -89,24 +90,19 @@ pub(super) fn invoke(
         _ if key.is_empty() => id_of(&id),
         _ => format!("{key}/{}", id_of(&id)),
     };
-    let (service, handler) = match permit(service.as_ref(), &path(&name, &run_id)).and(found) {
-        Ok(_) if access == HandlerAccess::Stateless && !key.is_empty() => {
-            return Ok(invalid("key", frozen::object::service_has_no_keys(&key, &name)));
-        }
-        Ok(_)
-            if access == HandlerAccess::Main && key.is_empty()
-                || access != HandlerAccess::Stateless && call.has_no_key =>
-        {
-            return Ok(invalid("key", frozen::object::key_missing(&name, &handler)));
-        }
-        Ok(found) => found,
-        Err(reject) => return Ok(Err(reject)),
-    };
+    permit(service.as_ref(), &path(&name, &run_id))?;
+    let (service, found_handler) = found?;
+    if access == HandlerAccess::Stateless && !key.is_empty() {
+        return invalid("key", frozen::object::service_has_no_keys(&key, &name));
+    }
+    if access == HandlerAccess::Main && key.is_empty() || access != HandlerAccess::Stateless && call.has_no_key {
+        return invalid("key", frozen::object::key_missing(&name, &handler));
+    }
     let is_main = access == HandlerAccess::Main;
     // A member repeats a command whose outcome it does not know.
     if rows::workflow::object::results::row(&apply.rows, &id)?.is_some() {
         sometimes!("a call was proposed again");
-        return Ok(Ok(Invoked { id, is_new: true, is_main, run: run_id }));
+        return Ok(Invoked { id, is_new: true, is_main, run: run_id });
     }
     // A workflow's key is its idempotency key.
     let once = if is_main { "" } else { &*call.idempotency_key };
@@ -114,33 +110,22 @@ pub(super) fn invoke(
         let asked = InvocationName { id: String::new(), target: call.target.clone(), idempotency_key: once.into() };
         if let Some(id) = rows::workflow::object::results::resolve(&apply.rows, &asked)? {
             sometimes!("a call came again with its idempotency key");
-            return Ok(Ok(Invoked { id, is_new: false, is_main, run: run_id }));
+            return Ok(Invoked { id, is_new: false, is_main, run: run_id });
         }
     }
     let object = Subject::Object(name.clone(), key.clone());
     if let Some(why) = damage::find(&apply.head, &apply.rows, &object)? {
-        return Ok(Err(damage::reject(&object, &why)));
+        return Err(damage::reject(&object, &why).into());
     }
     if find(&apply.rows, &name, &run_id)?.is_some() {
-        return Ok(Err(Reject::Conflict(frozen::object::run_exists(&name, &run_id))));
+        return conflict(frozen::object::run_exists(&name, &run_id));
     }
-    let has_room = if once.is_empty() {
-        Ok(())
-    } else {
-        results::check_room(apply).and(account::check(
-            &apply.rows,
-            &name,
-            Growth::State(rows::workflow::object::results::INDEX_BYTES),
-        )?)
-    };
-    let has_room = has_room.and(share::check(apply, &name, true)?);
-    if let Err(reject) = retention::make_room(apply, &name, Growth::Run(call.encoded_len() as u64))?
-        .and(has_room)
-        .and_then(|()| check_live(apply))
-    {
-        return Ok(Err(reject));
-    }
-    let invocation = Invocation { idempotency_key: once.into(), ..invocation_of(service, handler, &key) };
+    // Released members check these before they make room, and report them afterwards.
+    let has_room = check_room(apply, &name, !once.is_empty());
+    retention::make_room(apply, &name, Growth::Run(call.encoded_len() as u64))?;
+    has_room?;
+    check_live(apply)?;
+    let invocation = Invocation { idempotency_key: once.into(), ..invocation_of(service, found_handler, &key) };
     let key = Bytes::copy_from_slice(&id);
     let invocation = Some(invocation);
     let given = call.headers.iter().find(|it| it.name == spans::HEADER).and_then(|it| spans::Context::parse(&it.text));
@@ -153,7 +138,7 @@ pub(super) fn invoke(
         set_timer(apply, &mut run, OWN_TIMER, CYCLE_GRACE.as_millis() as u64)?;
     }
     put(apply, &mut run)?;
-    Ok(Ok(Invoked { id, is_new: true, is_main, run: run_id }))
+    Ok(Invoked { id, is_new: true, is_main, run: run_id })
 }
 
 fn invocation_of(service: &DurableService, handler: &DurableHandler, key: &str) -> Invocation {
@@ -169,25 +154,30 @@ fn invocation_of(service: &DurableService, handler: &DurableHandler, key: &str) 
 }
 
 /// What makes a run that is started by its id a call of a deployment's workflow; `None` if the name is no service's.
-pub(crate) fn as_main(apply: &Apply<'_>, new: &Run) -> Refusable<Option<Invocation>> {
+pub(crate) fn as_main(apply: &Apply<'_>, new: &Run) -> Result<Option<Invocation>, ApplyError> {
     let Some(service) = rows::workflow::object::directory::service(&apply.rows, &new.workflow)? else {
-        return Ok(Ok(None));
+        return Ok(None);
     };
     // Only a host that uses a call's number twice can get here.
     if apply.has(format::CONTAINMENT) && rows::workflow::object::results::row(&apply.rows, &new.key)?.is_some() {
-        return Ok(Err(Reject::Conflict(frozen::object::id_taken(id_of(&new.key)))));
+        return conflict(frozen::object::id_taken(id_of(&new.key)));
     }
-    Ok(match service.handlers.iter().find(|handler| handler.access() == HandlerAccess::Main) {
-        Some(main) => check_key(&new.id).map(|()| Some(invocation_of(&service, main, &new.id))),
-        None => {
-            let what = if service.kind() == ServiceKind::Object {
-                frozen::noun::A_DURABLE_OBJECT
-            } else {
-                frozen::noun::A_SERVICE
-            };
-            invalid("workflow", frozen::object::not_a_workflow(&service.name, what))
-        }
-    })
+    let Some(main) = service.handlers.iter().find(|handler| handler.access() == HandlerAccess::Main) else {
+        let is_object = service.kind() == ServiceKind::Object;
+        let what = if is_object { frozen::noun::A_DURABLE_OBJECT } else { frozen::noun::A_SERVICE };
+        return invalid("workflow", frozen::object::not_a_workflow(&service.name, what));
+    };
+    check_key(&new.id)?;
+    Ok(Some(invocation_of(&service, main, &new.id)))
+}
+
+/// Checks that a service may have another call, and that call's result a row if it has an idempotency key.
+fn check_room(apply: &Apply<'_>, service: &str, has_key: bool) -> Result<(), ApplyError> {
+    if has_key {
+        results::check_room(apply)?;
+        account::check(&apply.rows, service, Growth::State(rows::workflow::object::results::INDEX_BYTES))?;
+    }
+    share::check(apply, service, true)
 }
 
 /// Takes a call that was just created as far as it can go.

@@ -7,7 +7,7 @@
 //!
 //! So a version that is rolled back has had no call. `controller/services` decides what is kept and removed.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::proto::v1::{Deployment, Job, JobDeployment, JobSpec, PutDeployment, RegisterJob};
 use cairn_model::rules::service::program_of;
 use cairn_model::table::Read;
@@ -15,7 +15,7 @@ use cairn_model::table::Read;
 use super::directory;
 use crate::apply::workflow::run::short;
 use crate::apply::{Apply, event, save};
-use crate::rows::workflow::object::Refusable;
+use crate::error::{ApplyError, catch, conflict};
 use crate::rows::workflow::object::directory::{deployment, first_run};
 use crate::rows::workflow::object::jobs::{entry, program_at};
 use crate::rows::{self, job, namespace};
@@ -31,7 +31,9 @@ pub(super) fn register(apply: &mut Apply<'_>, register: &RegisterJob) -> Result<
         return Ok(());
     }
     let failure = match &register.found {
-        Some(found) => put(apply, (&mut job, &spec), asked, found)?.err().map(|reject| (reject.to_string(), true)),
+        Some(found) => {
+            catch(put(apply, (&mut job, &spec), asked, found))?.err().map(|reject| (reject.to_string(), true))
+        }
         None => Some((register.error.clone(), register.is_refused)),
     };
     let (error, is_refused) = failure.unwrap_or_default();
@@ -47,7 +49,7 @@ fn put(
     (job, spec): (&mut Job, &JobSpec),
     asked: JobDeployment,
     found: &PutDeployment,
-) -> Refusable<()> {
+) -> Result<(), ApplyError> {
     let at = job.deployments.iter().position(|it| it.program == asked.program);
     let old = at.map(|at| deployment(&apply.rows, job.deployments[at].id)).transpose()?.flatten();
     let new = Deployment {
@@ -61,13 +63,8 @@ fn put(
         ..found.deployment.clone().unwrap_or_default()
     };
     let found = PutDeployment { deployment: Some(new.clone()), ..found.clone() };
-    if let Err(reject) = rows::workflow::object::directory::check_put(&found) {
-        return Ok(Err(reject));
-    }
-    let new = match directory::put(apply, (old, new), &found.services)? {
-        Ok(new) => new,
-        Err(reject) => return Ok(Err(reject)),
-    };
+    rows::workflow::object::directory::check_put(&found)?;
+    let new = directory::put(apply, (old, new), &found.services)?;
     match at {
         Some(at) => job.deployments[at].attempt = asked.attempt,
         None => {
@@ -77,7 +74,7 @@ fn put(
             event::note_job(apply, &job.name, detail)?;
         }
     }
-    on_good(apply, job).map(Ok)
+    Ok(on_good(apply, job)?)
 }
 
 /// Sends new calls to the deployment of a job's last good version.
@@ -94,7 +91,7 @@ fn is_superseded(rows: &impl Read, job: &Job, entry: &JobDeployment) -> Result<b
 /// Removes a superseded deployment, unless it has a run. The job's row is written.
 pub(crate) fn undeploy(apply: &mut Apply<'_>, id: u32) -> Result<(), Fault> {
     let Some(found) = deployment(&apply.rows, id)? else { return Ok(()) };
-    if check_removal(apply, &found)?.is_ok() && first_run(&apply.rows, id)?.is_none() {
+    if catch(check_removal(apply, &found))?.is_ok() && first_run(&apply.rows, id)?.is_none() {
         sometimes!("a job's old deployment was removed after its last run");
         forget(apply, &found)?;
         directory::remove(apply, id)?;
@@ -103,14 +100,14 @@ pub(crate) fn undeploy(apply: &mut Apply<'_>, id: u32) -> Result<(), Fault> {
 }
 
 /// The leader would register a current version again at once.
-pub(super) fn check_removal(apply: &Apply<'_>, of: &Deployment) -> Refusable<()> {
+pub(super) fn check_removal(apply: &Apply<'_>, of: &Deployment) -> Result<(), ApplyError> {
     let rows = &apply.rows;
-    Ok(match entry(rows, of)? {
+    match entry(rows, of)? {
         Some((job, entry)) if !is_superseded(rows, &job, &entry)? => {
-            Err(Reject::Conflict(frozen::job::deployment_in_use(apply.head.format, of.id, &job.name)))
+            conflict(frozen::job::deployment_in_use(apply.head.format, of.id, &job.name))
         }
         _ => Ok(()),
-    })
+    }
 }
 
 /// Takes a deployment from its job, whose instances of it are then stopped.

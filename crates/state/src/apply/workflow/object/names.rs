@@ -14,11 +14,12 @@ use super::counters_mut;
 use crate::apply::Apply;
 use crate::apply::namespace::account;
 use crate::apply::workflow::{host, settings};
+use crate::error::{ApplyError, conflict};
 use crate::rows::namespace::account::Delta;
 use crate::rows::namespace::{self, store};
+use crate::rows::workflow::object::counters;
 use crate::rows::workflow::object::directory::{deployment, service};
 use crate::rows::workflow::object::names::is_in_use;
-use crate::rows::workflow::object::{Refusable, counters};
 use crate::rows::{self, workflow};
 use crate::schema::WORKFLOWS;
 use crate::wording::frozen;
@@ -32,7 +33,7 @@ fn kind_name(kind: Kind) -> &'static str {
 }
 
 /// Checks that a deployment may take a service's name.
-pub(super) fn check(apply: &Apply<'_>, new: &DurableService, taker: &Deployment) -> Refusable<()> {
+pub(super) fn check(apply: &Apply<'_>, new: &DurableService, taker: &Deployment) -> Result<(), ApplyError> {
     let rows = &apply.rows;
     let name = &new.name;
     let current = service(rows, name)?;
@@ -53,14 +54,13 @@ pub(super) fn check(apply: &Apply<'_>, new: &DurableService, taker: &Deployment)
         }
         Some(old) if old.kind != new.kind => frozen::object::kind_differs(kind_name(old.kind()), kind_name(new.kind())),
         _ if row.namespace.is_empty() && counters(&apply.head).names >= SERVICE_NAMES_MAX => {
-            return Ok(Err(Reject::LimitReached {
-                what: frozen::limit::SERVICE_NAMES.into(),
-                limit: SERVICE_NAMES_MAX,
-            }));
+            return Err(
+                Reject::LimitReached { what: frozen::limit::SERVICE_NAMES.into(), limit: SERVICE_NAMES_MAX }.into()
+            );
         }
-        _ => return Ok(Ok(())),
+        _ => return Ok(()),
     };
-    Ok(Err(Reject::Conflict(format!("{name} {why}"))))
+    conflict(format!("{name} {why}"))
 }
 
 /// Whether a job would take a name for which only the deployers of other namespaces have the permission.
@@ -80,7 +80,7 @@ fn is_granted_elsewhere(apply: &Apply<'_>, name: &str, taker: &Deployment) -> bo
 }
 
 /// Checks that the new names among `services` stay within a namespace's share.
-pub(super) fn check_share(rows: &impl Read, namespace: &str, services: &[DurableService]) -> Refusable<()> {
+pub(super) fn check_share(rows: &impl Read, namespace: &str, services: &[DurableService]) -> Result<(), ApplyError> {
     let mut new = 0;
     for service in services {
         new += u64::from(rows::workflow::settings::find(rows, &service.name)?.namespace != namespace);

@@ -15,7 +15,7 @@ use cairn_model::proto::v1::{
 use cairn_model::rules::workflow::object::{
     BUILT_IN, CANCEL_SIGNAL, check_bytes, check_invoke_within, check_signal, failure, id_of, is_deployed,
 };
-use cairn_model::rules::workflow::{invalid, is_ended, path};
+use cairn_model::rules::workflow::{is_ended, path};
 use cairn_model::wire::Wire as _;
 
 use super::invoke::{Origin, invoke, run_key};
@@ -25,9 +25,10 @@ use crate::apply::workflow::effect::{self, Outcome};
 use crate::apply::workflow::run::{append, derived_key, has_large_runs, put, take, value_max};
 use crate::apply::workflow::{cancel, retention, signal};
 use crate::command::is_put_off;
+use crate::error::{ApplyError, catch, invalid};
 use crate::rows::auth::Auth;
 use crate::rows::namespace::account::Growth;
-use crate::rows::workflow::object::{self, ALREADY_INVOKED, Refusable, code_of};
+use crate::rows::workflow::object::{self, ALREADY_INVOKED, code_of};
 use crate::rows::{self, namespace};
 use crate::schema::{Object, RUNS, Topic};
 use crate::wording::frozen;
@@ -41,9 +42,9 @@ pub(crate) struct Actor {
 }
 
 impl Actor {
-    fn permit(&self, apply: &Apply<'_>, workflow: &str, id: &str) -> Refusable<()> {
+    fn permit(&self, apply: &Apply<'_>, workflow: &str, id: &str) -> Result<(), ApplyError> {
         let service = object::service(&apply.rows, workflow)?;
-        Ok(self.permits(&apply.auth, service.as_ref(), &path(workflow, id)))
+        Ok(self.permits(&apply.auth, service.as_ref(), &path(workflow, id))?)
     }
 
     fn permits(&self, auth: &Auth, service: Option<&DurableService>, path: &[u8]) -> Result<(), Reject> {
@@ -105,17 +106,17 @@ pub(super) fn perform(
     run: &Run,
     operation: &Operation,
     (actor, serial): (&Actor, u64),
-) -> Refusable<Done> {
+) -> Result<Done, ApplyError> {
     let object = Object::of(run);
     let access = run.invocation.as_ref().map(|it| it.access()).unwrap_or_default();
     let promise = |name: &str| {
         rows::workflow::object::results::hash(&[&run.workflow, &run.invocation.clone().unwrap_or_default().key, name])
     };
     let kind = operation.kind.as_ref().ok_or_else(|| Fault::new("the log holds an operation of a newer version"))?;
-    Ok(match kind {
-        Kind::Call(it) => call(apply, run, (it, operation.answer), (actor, serial))?,
-        Kind::Signal(it) => send_signal(apply, it, actor)?.map(|_| Done::default()),
-        Kind::Attach(it) => attach(apply, run, (it, operation.answer), actor)?,
+    match kind {
+        Kind::Call(it) => call(apply, run, (it, operation.answer), (actor, serial)),
+        Kind::Signal(it) => send_signal(apply, it, actor).map(|_| Done::default()),
+        Kind::Attach(it) => attach(apply, run, (it, operation.answer), actor),
         Kind::StepResult(outcome) => Ok(Done::answer(outcome.clone())),
         Kind::Sleep(_) | Kind::Step(_) | Kind::Custom(_) | Kind::SawState(_) | Kind::SawNames(_) => Ok(Done::default()),
         _ if access == HandlerAccess::Stateless => invalid("handler", frozen::object::IS_STATELESS.into()),
@@ -129,10 +130,11 @@ pub(super) fn perform(
         Kind::ListState(_) => {
             let names = serde_json::to_vec(&rows::workflow::object::store::state_names(&apply.rows, object)?)
                 .expect("strings become JSON");
-            check_bytes(frozen::noun::STATE_NAMES, names.len(), value_max(apply)).map(|()| Done::answer(value(names)))
+            check_bytes(frozen::noun::STATE_NAMES, names.len(), value_max(apply))?;
+            Ok(Done::answer(value(names)))
         }
         Kind::WriteState(it) => {
-            store::set_state(apply, object, &it.name, it.value.as_deref())?.map(|()| Done::default())
+            store::set_state(apply, object, &it.name, it.value.as_deref()).map(|()| Done::default())
         }
         Kind::ClearState(_) => {
             store::clear_state(apply, object)?;
@@ -150,7 +152,7 @@ pub(super) fn perform(
             None if run.promises.len() >= RUN_CHILDREN_MAX && !is_unlimited(apply, run) => {
                 invalid("promise", frozen::object::too_many_promises(name, RUN_CHILDREN_MAX))
             }
-            None => results::wait(apply, &promise(name), run, operation.answer)?
+            None => results::wait(apply, &promise(name), run, operation.answer)
                 .map(|()| Done::awaiting(Awaited::Promise(promise(name)))),
         },
         Kind::CompletePromise(it)
@@ -165,13 +167,11 @@ pub(super) fn perform(
                 0,
                 &it.outcome.clone().unwrap_or_default(),
             ));
-            if let Err(reject) = store::set_promise(apply, object, &it.name, Some(&outcome))? {
-                return Ok(Err(reject));
-            }
+            store::set_promise(apply, object, &it.name, Some(&outcome))?;
             results::answer_waiters(apply, &promise(&it.name), &outcome, None)?;
             Ok(Done::answer(CallOutcome::default()))
         }
-    })
+    }
 }
 
 /// Whether only its journal bounds what a run waits for. An SDK does not say which waits it has abandoned.
@@ -184,50 +184,54 @@ fn call(
     run: &Run,
     (call, answer): (&Call, u64),
     (actor, serial): (&Actor, u64),
-) -> Refusable<Done> {
+) -> Result<Done, ApplyError> {
     let asked = call.invoke.clone().unwrap_or_default();
     let id = derived_key(run, serial);
     let service = asked.target.as_ref().map(|target| target.service.clone()).unwrap_or_default();
     let waits_for_quota = has_large_runs(apply);
-    let refuse = |reject: Reject| match reject {
-        _ if waits_for_quota && Cause::of_reject(&reject) == Some(Cause::QuotaFull) => Err(reject),
+    let refuse = |reject: Reject| -> Result<Done, ApplyError> {
+        match reject {
+            _ if waits_for_quota && Cause::of_reject(&reject) == Some(Cause::QuotaFull) => Err(reject.into()),
 
-        // Only a call that is awaited can be told.
-        Reject::Invalid { .. } | Reject::Conflict(_) if !call.is_send => {
-            Ok(Done { id: Some(id_of(&id)), ..Done::answer(failure(code_of(&reject), &reject)) })
+            // Only a call that is awaited can be told.
+            Reject::Invalid { .. } | Reject::Conflict(_) if !call.is_send => {
+                Ok(Done { id: Some(id_of(&id)), ..Done::answer(failure(code_of(&reject), &reject)) })
+            }
+            reject => Err(reject.into()),
         }
-        reject => Err(reject),
     };
     if !call.refused.is_empty() {
-        return Ok(refuse(Reject::Invalid { field: "call".into(), why: call.refused.clone() }));
+        return refuse(Reject::Invalid { field: "call".into(), why: call.refused.clone() });
     }
     if service == BUILT_IN && is_deployed(run) {
-        let done = built_in(apply, run, call, (actor, serial))?;
-        return Ok(done.map(|done| Done { id: Some(id_of(&id)), ..done }).or_else(refuse));
+        return match catch(built_in(apply, run, call, (actor, serial)))? {
+            Ok(done) => Ok(Done { id: Some(id_of(&id)), ..done }),
+            Err(reject) => refuse(reject),
+        };
     }
     if !call.is_send && run.children.len() >= RUN_CHILDREN_MAX && !is_unlimited(apply, run) {
         let what = frozen::limit::AWAITED_RUNS.into();
-        return Ok(Err(Reject::LimitReached { what, limit: RUN_CHILDREN_MAX as u64 }));
+        return Err(Reject::LimitReached { what, limit: RUN_CHILDREN_MAX as u64 }.into());
     }
     if let Err(reject) = check_invoke_within(&asked, value_max(apply)) {
-        return Ok(refuse(reject));
+        return refuse(reject);
     }
     let auth = apply.auth.clone();
     let topic = id[..].try_into().expect("a derived key has 16 bytes");
     let origin = Origin { id: topic, is_awaited: !call.is_send, trace: effect::trace_of(apply, run) };
-    let invoked = match invoke(apply, &asked, origin, |it, path| actor.permits(&auth, it, path))? {
+    let invoked = match catch(invoke(apply, &asked, origin, |it, path| Ok(actor.permits(&auth, it, path)?)))? {
         Ok(invoked) => invoked,
-        Err(reject) => return Ok(refuse(reject)),
+        Err(reject) => return refuse(reject),
     };
     let id = Some(id_of(&invoked.id));
     if invoked.is_main && !invoked.is_new && !call.is_send {
-        return Ok(Ok(Done { id, ..Done::answer(failure(409, ALREADY_INVOKED)) }));
+        return Ok(Done { id, ..Done::answer(failure(409, ALREADY_INVOKED)) });
     }
     if call.is_send {
-        return Ok(Ok(Done { id, ..Done::default() }));
+        return Ok(Done { id, ..Done::default() });
     }
     let child = invoked.is_new.then_some(RunName { workflow: service, id: invoked.run });
-    Ok(await_result(apply, run, answer, (invoked.id, child))?.map(|done| Done { id, ..done }))
+    Ok(Done { id, ..await_result(apply, run, answer, (invoked.id, child))? })
 }
 
 fn await_result(
@@ -235,53 +239,53 @@ fn await_result(
     run: &Run,
     answer: u64,
     (id, child): (Topic, Option<RunName>),
-) -> Refusable<Done> {
+) -> Result<Done, ApplyError> {
     match rows::workflow::object::results::outcome(&apply.rows, &id)?.and_then(|row| row.outcome) {
-        Some(outcome) => Ok(Ok(Done::answer(outcome))),
-        None => Ok(results::wait(apply, &id, run, answer)?.map(|()| Done::awaiting(Awaited::Result(id, child)))),
+        Some(outcome) => Ok(Done::answer(outcome)),
+        None => results::wait(apply, &id, run, answer).map(|()| Done::awaiting(Awaited::Result(id, child))),
     }
 }
 
 /// Applies the command of a call to the built-in service. The answer is the encoded reply, or a task's result.
-fn built_in(apply: &mut Apply<'_>, run: &Run, call: &Call, (actor, serial): (&Actor, u64)) -> Refusable<Done> {
+fn built_in(apply: &mut Apply<'_>, run: &Run, call: &Call, (actor, serial): (&Actor, u64)) -> Result<Done, ApplyError> {
     let Some(user) = &actor.user else {
-        return Ok(invalid("call", frozen::object::built_in_needs_role(BUILT_IN)));
+        return invalid("call", frozen::object::built_in_needs_role(BUILT_IN));
     };
     let handler = call.invoke.as_ref().and_then(|it| it.target.as_ref()).map_or("", |target| &target.handler);
     if handler == "task" && !call.is_send {
-        return Ok(effect::start_task(
-            apply,
-            run,
-            &RunRecord { call: serial, ..RunRecord::default() },
-            &call.command,
-            user,
-        )?
-        .map(|outcome| match outcome {
+        let record = RunRecord { call: serial, ..RunRecord::default() };
+        return Ok(match effect::start_task(apply, run, &record, &call.command, user)? {
             Outcome::Task(id) => Done::awaiting(Awaited::Task(id)),
             Outcome::Answer(entry) => Done::answer(value(entry.value)),
             _ => Done::default(),
-        }));
+        });
     }
     let reply = effect::change(apply, run, serial, &call.command, user)?;
-    Ok(match effect::rejection(&reply) {
+    match effect::rejection(&reply) {
         _ if is_put_off(&reply) => Err(KvReject::EntryFull.into()),
-        Some(reject) if effect::is_temporary(apply, &reject) => Err(reject),
+        Some(reject) if effect::is_temporary(apply, &reject) => Err(reject.into()),
         Some(reject) => invalid("call", reject.to_string()),
         None => Ok(Done::answer(value(reply.encode_to_vec()))),
-    })
+    }
 }
 
-fn attach(apply: &mut Apply<'_>, run: &Run, (attach, answer): (&Attach, u64), actor: &Actor) -> Refusable<Done> {
+fn attach(
+    apply: &mut Apply<'_>,
+    run: &Run,
+    (attach, answer): (&Attach, u64),
+    actor: &Actor,
+) -> Result<Done, ApplyError> {
     let id = rows::workflow::object::results::resolve(&apply.rows, &attach.name.clone().unwrap_or_default())?;
     let Some((id, row)) =
         id.zip(id.map(|id| rows::workflow::object::results::outcome(&apply.rows, &id)).transpose()?.flatten())
     else {
-        return Ok(Ok(Done::answer(failure(404, frozen::object::INVOCATION_NOT_FOUND))));
+        return Ok(Done::answer(failure(404, frozen::object::INVOCATION_NOT_FOUND)));
     };
-    match actor.permit(apply, &row.workflow, &row.id)? {
-        Ok(()) if attach.is_peek => Ok(Ok(Done::answer(row.outcome.unwrap_or_default()))),
-        Ok(()) => await_result(apply, run, answer, (id, None)),
-        Err(reject) => Ok(Err(reject)),
+    actor.permit(apply, &row.workflow, &row.id)?;
+    if attach.is_peek {
+        Ok(Done::answer(row.outcome.unwrap_or_default()))
+    } else {
+        await_result(apply, run, answer, (id, None))
     }
 }
 
@@ -290,43 +294,37 @@ pub(crate) fn signal_from_outside(
     apply: &mut Apply<'_>,
     signal: &SignalInvocation,
     user: &str,
-) -> Refusable<ChangeRunReply> {
+) -> Result<ChangeRunReply, ApplyError> {
     let is_delivered = send_signal(apply, signal, &Actor { user: Some(user.into()), namespace: None })?;
-    Ok(is_delivered.map(|is_delivered| ChangeRunReply { is_repeat: !is_delivered, ..ChangeRunReply::default() }))
+    Ok(ChangeRunReply { is_repeat: !is_delivered, ..ChangeRunReply::default() })
 }
 
 /// False if no run is there to get it.
-fn send_signal(apply: &mut Apply<'_>, signal: &SignalInvocation, actor: &Actor) -> Refusable<bool> {
-    if let Err(reject) = check_signal(signal, value_max(apply)) {
-        return Ok(Err(reject));
-    }
+fn send_signal(apply: &mut Apply<'_>, signal: &SignalInvocation, actor: &Actor) -> Result<bool, ApplyError> {
+    check_signal(signal, value_max(apply))?;
     let Some(key) = run_key(apply, &rows::workflow::object::results::parse_id(&signal.id).unwrap_or_default())? else {
-        return Ok(Ok(false));
+        return Ok(false);
     };
-    let Some(run) = RUNS.get(&apply.rows, &key)? else { return Ok(Ok(false)) };
-    match actor.permit(apply, &run.workflow, &run.id)? {
-        Ok(()) if is_ended(&run) => return Ok(Ok(false)),
-        Ok(()) if signal.number == CANCEL_SIGNAL => {
-            return Ok(cancel::cancel(apply, &run.workflow, &run.id, false)?.map(|_| true));
-        }
-        Ok(()) => {}
-        Err(reject) => return Ok(Err(reject)),
+    let Some(run) = RUNS.get(&apply.rows, &key)? else { return Ok(false) };
+    actor.permit(apply, &run.workflow, &run.id)?;
+    if is_ended(&run) {
+        return Ok(false);
+    }
+    if signal.number == CANCEL_SIGNAL {
+        cancel::cancel(apply, &run.workflow, &run.id, false)?;
+        return Ok(true);
     }
     let entry = entry_of(apply, run_entry::Kind::Signal, 0, &signal.outcome.clone().unwrap_or_default());
     let bytes = entry.value.len() + if has_large_runs(apply) { entry.error.len() } else { 0 };
-    if retention::checks_first(apply)
-        && let Err(reject) = signal::check_room(apply, &run, bytes)
-    {
-        return Ok(Err(reject));
+    if retention::checks_first(apply) {
+        signal::check_room(apply, &run, bytes)?;
     }
-    if let Err(reject) = retention::make_room(apply, &run.workflow, Growth::Signal(bytes as u64))?
-        .and_then(|()| signal::check_room(apply, &run, bytes))
-    {
-        return Ok(Err(reject));
-    }
-    let Some(mut run) = take(apply, &key)? else { return Ok(Ok(false)) };
+    retention::make_room(apply, &run.workflow, Growth::Signal(bytes as u64))?;
+    signal::check_room(apply, &run, bytes)?;
+    let Some(mut run) = take(apply, &key)? else { return Ok(false) };
     append(apply, &mut run, RunEntry { name: signal.name.clone(), signal: signal.number, ..entry })?;
-    put(apply, &mut run).map(|()| Ok(true))
+    put(apply, &mut run)?;
+    Ok(true)
 }
 
 /// Notes in a run, which is taken, what its call waits for. Returns the topic.
@@ -353,20 +351,18 @@ pub(crate) fn operate_for_host(
     run: &Run,
     (record, operation): (&RunRecord, &Operation),
     user: &str,
-) -> Refusable<Outcome> {
+) -> Result<Outcome, ApplyError> {
     let actor = Actor { user: Some(user.into()), namespace: None };
     let call = record.call;
     let operation = Operation { answer: call, ..operation.clone() };
     // A reset repeats calls under their numbers.
-    let done = perform(apply, run, &operation, (&actor, u64::from(run.resets) << 32 | call))?;
-    Ok(done.map(|Done { id, answer, awaits }| match awaits {
-        Some(awaited) => Outcome::Awaiting(awaited),
-        None => {
-            let answer = answer.or_else(|| id.map(|id| value(format!("{id:?}")))).unwrap_or_default();
-            Outcome::Answer(RunEntry {
-                name: record.name.clone(),
-                ..entry_of(apply, run_entry::Kind::Answer, call, &answer)
-            })
-        }
+    let Done { id, answer, awaits } = perform(apply, run, &operation, (&actor, u64::from(run.resets) << 32 | call))?;
+    if let Some(awaited) = awaits {
+        return Ok(Outcome::Awaiting(awaited));
+    }
+    let answer = answer.or_else(|| id.map(|id| value(format!("{id:?}")))).unwrap_or_default();
+    Ok(Outcome::Answer(RunEntry {
+        name: record.name.clone(),
+        ..entry_of(apply, run_entry::Kind::Answer, call, &answer)
     }))
 }

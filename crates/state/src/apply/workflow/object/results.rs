@@ -15,11 +15,12 @@ use crate::apply::Apply;
 use crate::apply::namespace::account;
 use crate::apply::workflow::overflow;
 use crate::apply::workflow::run::{append_result, has_large_runs, put, take};
+use crate::error::ApplyError;
 use crate::rows::calendar;
 use crate::rows::namespace::account::Delta;
 use crate::rows::workflow::find;
 use crate::rows::workflow::object::results::{INDEX_BYTES, expired, row, row_of};
-use crate::rows::workflow::object::{self, Refusable, counters};
+use crate::rows::workflow::object::{self, counters};
 use crate::schema::{
     IDEMPOTENCY_KEYS, INVOCATIONS, KEPT_RESULTS, KeptResultKey, RUNS, RunKey, Topic, TopicRef, UNANSWERED,
     UNANSWERED_OUTCOMES, WAITERS, WaiterKey,
@@ -94,7 +95,7 @@ pub(crate) fn forget_results(apply: &mut Apply<'_>, most: usize) -> Result<usize
 }
 
 /// Has a run's call answered with the outcome of a topic.
-pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -> Refusable<()> {
+pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -> Result<(), ApplyError> {
     let own = RunKey::of(run);
     // From format 8 on there is no limit, and this only prunes. An SDK's loop may wait thousands of times, and counts once.
     let counts_runs = has_large_runs(apply);
@@ -120,9 +121,9 @@ pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -
     // A promise that was deleted since must not give a new waiter its old value.
     if UNANSWERED.contains(&apply.rows, topic)? || live >= WAITERS_MAX && !counts_runs {
         let what = frozen::limit::WAITERS.into();
-        return Ok(Err(Reject::LimitReached { what, limit: WAITERS_MAX as u64 }));
+        return Err(Reject::LimitReached { what, limit: WAITERS_MAX as u64 }.into());
     }
-    WAITERS.put(&mut apply.rows, WaiterKey { topic: TopicRef(topic), run: run.number, call }, &own).map(Ok)
+    Ok(WAITERS.put(&mut apply.rows, WaiterKey { topic: TopicRef(topic), run: run.number, call }, &own)?)
 }
 
 /// The calls of a run that wait for a topic, up to `RUN_CHILDREN_MAX`.

@@ -10,8 +10,8 @@ use cairn_model::rules::workflow::object::is_deployed;
 use super::invocation;
 use crate::apply::Apply;
 use crate::apply::workflow::settings;
+use crate::error::ApplyError;
 use crate::rows;
-use crate::rows::workflow::object::Refusable;
 use crate::wording::frozen;
 
 /// Brings the counts of a call's service up to date with the call.
@@ -30,19 +30,19 @@ pub(super) fn count(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
 }
 
 /// Checks that a service's journals may grow; if `is_new`, by another call.
-pub(super) fn check(apply: &Apply<'_>, service: &str, is_new: bool) -> Refusable<()> {
+pub(super) fn check(apply: &Apply<'_>, service: &str, is_new: bool) -> Result<(), ApplyError> {
     // Ended runs are evicted before the bytes come so far.
     let lacks_bytes = apply.head.runs_bytes >= RUNS_BYTES_MAX / 20 * 19;
     let lacks_runs = is_new && apply.head.runs_live >= RUNS_LIVE_MAX / 20 * 19;
     if !lacks_bytes && !lacks_runs {
-        return Ok(Ok(()));
+        return Ok(());
     }
     let (what, limit) = match rows::workflow::settings::find(&apply.rows, service)? {
         row if lacks_bytes && row.calls_bytes >= SERVICE_SHARE_BYTES => {
             (frozen::limit::JOURNAL_BYTES, SERVICE_SHARE_BYTES)
         }
         row if lacks_runs && row.calls >= SERVICE_SHARE_CALLS => ("calls", SERVICE_SHARE_CALLS),
-        _ => return Ok(Ok(())),
+        _ => return Ok(()),
     };
-    Ok(Err(Reject::LimitReached { what: frozen::limit::share_of_service(what, service), limit }))
+    Err(Reject::LimitReached { what: frozen::limit::share_of_service(what, service), limit }.into())
 }

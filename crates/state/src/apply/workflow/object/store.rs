@@ -8,16 +8,22 @@ use super::counters_mut;
 use crate::apply::Apply;
 use crate::apply::namespace::account;
 use crate::apply::workflow::run;
+use crate::error::{ApplyError, ignore_refusal};
 use crate::rows;
 use crate::rows::namespace::account::{Delta, Growth};
+use crate::rows::workflow::object::counters;
 use crate::rows::workflow::object::store::{promise_names, size, state_names};
-use crate::rows::workflow::object::{Refusable, counters};
 use crate::schema::{OBJECT_PROMISES, OBJECT_SIZES, OBJECT_STATES, Object, Part, PromiseKey, SizeKey, StateKey};
 use crate::storage::{Codec, Encoded, Slot};
 use crate::wording::frozen;
 
 /// Sets or removes a value of an object's state. Only growth is refused.
-pub(super) fn set_state(apply: &mut Apply<'_>, object: Object<'_>, name: &str, value: Option<&[u8]>) -> Refusable<()> {
+pub(super) fn set_state(
+    apply: &mut Apply<'_>,
+    object: Object<'_>,
+    name: &str,
+    value: Option<&[u8]>,
+) -> Result<(), ApplyError> {
     set(apply, object, &OBJECT_STATES.at(StateKey { object: Part(object), name }), value)
 }
 
@@ -27,7 +33,7 @@ pub(super) fn set_promise(
     object: Object<'_>,
     name: &str,
     outcome: Option<&CallOutcome>,
-) -> Refusable<()> {
+) -> Result<(), ApplyError> {
     set(apply, object, &OBJECT_PROMISES.at(PromiseKey { object: Part(object), name }), outcome)
 }
 
@@ -39,14 +45,14 @@ pub(crate) fn clear(apply: &mut Apply<'_>, object: Object<'_>) -> Result<(), Fau
 
 pub(super) fn clear_state(apply: &mut Apply<'_>, object: Object<'_>) -> Result<(), Fault> {
     for name in state_names(&apply.rows, object)? {
-        let _ = set_state(apply, object, &name, None)?;
+        ignore_refusal(set_state(apply, object, &name, None))?;
     }
     Ok(())
 }
 
 pub(super) fn clear_promises(apply: &mut Apply<'_>, object: Object<'_>) -> Result<(), Fault> {
     for name in promise_names(&apply.rows, object)? {
-        let _ = set_promise(apply, object, &name, None)?;
+        ignore_refusal(set_promise(apply, object, &name, None))?;
     }
     Ok(())
 }
@@ -56,7 +62,7 @@ fn set<V: Codec>(
     object: Object<'_>,
     slot: &Slot<V>,
     value: Option<&V::Borrowed>,
-) -> Refusable<()> {
+) -> Result<(), ApplyError> {
     let value = value.map(Encoded::new);
     let weigh = |value_len: Option<usize>| match value_len {
         Some(len) => ObjectSize { entries: 1, bytes: (slot.key_bytes().len() + len) as u64 },
@@ -64,20 +70,18 @@ fn set<V: Codec>(
     };
     let old = weigh(slot.value_len(&apply.rows)?);
     let new = weigh(value.as_ref().map(Encoded::len));
-    if old != new
-        && let Err(reject) = resize(apply, object, old, new)?
-    {
-        return Ok(Err(reject));
+    if old != new {
+        resize(apply, object, old, new)?;
     }
     match value {
         Some(value) => slot.put_encoded(&mut apply.rows, &value)?,
         None => drop(slot.remove(&mut apply.rows)?),
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 /// Counts the change of one row from the size `old` to `new`, unless that grows beyond a bound.
-fn resize(apply: &mut Apply<'_>, object: Object<'_>, old: ObjectSize, new: ObjectSize) -> Refusable<()> {
+fn resize(apply: &mut Apply<'_>, object: Object<'_>, old: ObjectSize, new: ObjectSize) -> Result<(), ApplyError> {
     let before = size(&apply.rows, object)?;
     let mut after = ObjectSize { entries: before.entries + new.entries, bytes: before.bytes + new.bytes };
     let mut total = counters(&apply.head).state_bytes + new.bytes;
@@ -94,17 +98,17 @@ fn resize(apply: &mut Apply<'_>, object: Object<'_>, old: ObjectSize, new: Objec
     if grows && let Some((what, wanted, limit)) = bounds.into_iter().find(|(_, wanted, limit)| wanted > limit) {
         // A call that waited would hold its object, and so keep out the calls that make room.
         if run::has_large_runs(apply) {
-            return Ok(Err(Reject::Invalid { field: what.into(), why: frozen::limit::at_most(wanted, limit) }));
+            return Err(Reject::Invalid { field: what.into(), why: frozen::limit::at_most(wanted, limit) }.into());
         }
-        return Ok(Err(Reject::LimitReached { what: what.into(), limit }));
+        return Err(Reject::LimitReached { what: what.into(), limit }.into());
     }
     let bytes = new.bytes.abs_diff(old.bytes);
-    if grows && let Err(reject) = rows::namespace::account::check(&apply.rows, object.service, Growth::State(bytes))? {
-        return Ok(Err(reject));
+    if grows {
+        rows::namespace::account::check(&apply.rows, object.service, Growth::State(bytes))?;
     }
 
     account::add(apply, object.service, if grows { Delta::bytes(bytes) } else { -Delta::bytes(bytes) })?;
     counters_mut(apply).state_bytes = total;
     let row = if after.entries > 0 { Some(&after) } else { None };
-    OBJECT_SIZES.at(SizeKey { object: Part(object) }).set(&mut apply.rows, row).map(Ok)
+    Ok(OBJECT_SIZES.at(SizeKey { object: Part(object) }).set(&mut apply.rows, row)?)
 }

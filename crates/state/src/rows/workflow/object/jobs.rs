@@ -1,6 +1,6 @@
 //! Finds the instances that serve a job's deployments.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::limits::JOB_DEPLOYMENTS_MAX;
 use cairn_model::proto::v1::{Deployment, Job, JobDeployment, JobSpec, Task, TaskPhase};
 use cairn_model::rules::format::DORMANT_DEPLOYMENTS;
@@ -8,7 +8,7 @@ use cairn_model::rules::service::program_of;
 use cairn_model::rules::task;
 use cairn_model::table::Read;
 
-use super::Refusable;
+use crate::error::{ApplyError, conflict};
 use crate::rows::{job, publish, service};
 use crate::wording::frozen;
 
@@ -85,7 +85,7 @@ fn urls_of(rows: &impl Read, of: &Deployment, is_wanted: fn(&Task) -> bool) -> R
 }
 
 /// Refuses a version that would end a job's deployments, or in earlier formats keep too many.
-pub(crate) fn check_version(format: u32, rows: &impl Read, job: &Job, spec: &JobSpec) -> Refusable<()> {
+pub(crate) fn check_version(format: u32, rows: &impl Read, job: &Job, spec: &JobSpec) -> Result<(), ApplyError> {
     let name = &job.name;
     let program = program_of(spec);
     let why = match job.deployments.first() {
@@ -99,7 +99,7 @@ pub(crate) fn check_version(format: u32, rows: &impl Read, job: &Job, spec: &Job
         {
             frozen::job::too_many_deployments(name, JOB_DEPLOYMENTS_MAX, oldest.id)
         }
-        _ => return Ok(Ok(())),
+        _ => return Ok(()),
     };
-    Ok(Err(Reject::Conflict(why)))
+    conflict(why)
 }

@@ -6,7 +6,7 @@ pub(crate) mod names;
 pub(crate) mod results;
 pub(crate) mod store;
 
-use cairn_model::error::{AuthReject, Fault, KvReject, Reject};
+use cairn_model::error::{AuthReject, KvReject, Reject};
 use cairn_model::proto::v1::{self, CallOutcome, Head, ObjectCounters, Run, RunEntry};
 use cairn_model::rules::workflow;
 pub use cairn_model::rules::workflow::object::{
@@ -33,8 +33,6 @@ pub const CANCELLED: u32 = 409;
 pub const OVER_LIMIT: u32 = 413;
 /// The failure of a second call of a workflow, as the SDKs' users know it.
 pub const ALREADY_INVOKED: &str = frozen::object::ALREADY_INVOKED;
-
-pub(crate) type Refusable<T> = Result<Result<T, Reject>, Fault>;
 
 /// The cluster-wide counters of durable objects; zero if none are stored yet.
 pub fn counters(head: &Head) -> ObjectCounters {
