@@ -1,5 +1,5 @@
-//! The formats of the state, and the first format of each feature. `apply/upgrade.rs` in `cairn-state` says how a
-//! cluster changes its format.
+//! The formats of the state, and the first format of each feature. `apply/older/upgrade.rs` in `cairn-state` says
+//! how a cluster changes its format.
 
 use std::ops::RangeInclusive;
 

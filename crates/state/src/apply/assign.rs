@@ -5,14 +5,13 @@ use std::collections::btree_map::Entry;
 
 use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
-use cairn_model::limits::ASSIGN_TASKS_MAX;
 use cairn_model::proto::v1::assign_tasks::Assignment;
 use cairn_model::proto::v1::hold::Cause;
 use cairn_model::proto::v1::{AssignTasks, Claim, Event, Task, TaskPhase, Worker};
 use cairn_model::rules::format;
 use cairn_model::time::ClusterTime;
 
-use crate::apply::{Apply, event, room, save, service, task};
+use crate::apply::{Apply, event, older, room, save, service, task};
 use crate::rows::room::Share;
 use crate::rows::{self, namespace, scheduling, vm, volume, worker};
 use crate::wording::{EventDetail, TaskTitle};
@@ -20,8 +19,7 @@ use crate::wording::{EventDetail, TaskTitle};
 /// Returns how many tasks were assigned.
 pub(crate) fn apply(apply: &mut Apply<'_>, request: &AssignTasks) -> Result<u64, Fault> {
     if !apply.has(format::SCHEDULING) {
-        let each = request.assignments.chunks(1).take(ASSIGN_TASKS_MAX);
-        return each.map(|assignment| assign(apply, assignment)).sum();
+        return older::task::assign_each(apply, request);
     }
     // An affinity or the choice of victims depends on all attempts that there are.
     if request.seen.is_some_and(|seen| seen != apply.head.attempts_assigned) {
@@ -73,7 +71,7 @@ fn ready(apply: &Apply<'_>, id: u64) -> Result<Option<Task>, Fault> {
 }
 
 /// Assigns all tasks of a group, or none. Returns how many.
-fn assign(apply: &mut Apply<'_>, group: &[Assignment]) -> Result<u64, Fault> {
+pub(super) fn assign(apply: &mut Apply<'_>, group: &[Assignment]) -> Result<u64, Fault> {
     let mut scratch = Scratch::default();
     let mut checked = Vec::<(Task, NodeId)>::new();
     for assignment in group {

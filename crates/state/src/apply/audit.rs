@@ -13,7 +13,7 @@ use cairn_model::rules::format;
 use cairn_model::table::Read;
 use cairn_model::time::WallTime;
 
-use crate::apply::Apply;
+use crate::apply::{Apply, older};
 use crate::rows::audit::entry;
 use crate::rows::{calendar, task, vm};
 use crate::schema::{AUDIT, AUDIT_COUNTS, AUDIT_OF_CALLERS, AuditKey};
@@ -44,10 +44,7 @@ pub(super) fn append_to(
     let account = principal::account_of_label(&user);
     AUDIT.put(rows, number, &AuditRecord { number, at_ms: now.0, user, action, target, detail })?;
     if head.format < format::DEPLOYS {
-        if number > AUDIT_KEPT {
-            AUDIT.remove(rows, number - AUDIT_KEPT)?;
-        }
-        return Ok(());
+        return older::namespace::trim_audit_log(rows, number);
     }
 
     let own = AUDIT_COUNTS.get(rows, account)?.unwrap_or(0);

@@ -6,7 +6,7 @@ use cairn_model::limits::OUTAGE_PATIENCE;
 use cairn_model::proto::v1::{self};
 use cairn_model::rules::format;
 
-use crate::apply::Apply;
+use crate::apply::{Apply, older};
 use crate::rows::calendar::{SLOWED_MAX, now};
 
 /// Sets calendar time. Also returns how far it jumped back, or zero.
@@ -25,8 +25,8 @@ pub(crate) fn set(apply: &mut Apply<'_>, set: &v1::SetCalendar) -> (v1::SetCalen
     let back = if jumps { Duration::from_millis(ahead) } else { Duration::ZERO };
     if apply.has(format::STEADY_TIME) {
         cancel_jump(&mut apply.head, before, set);
-    } else if apply.has(format::SERVICES) {
-        apply.head.calendar_back_ms += back.as_millis() as u64;
+    } else {
+        older::job::count_jump(apply, back);
     }
     (v1::SetCalendarReply { now_ms }, back)
 }

@@ -18,7 +18,7 @@ use cairn_model::rules::format;
 use cairn_model::rules::kv::{self, NoAnswer, check};
 use cairn_model::wire::Wire as _;
 
-use crate::apply::Apply;
+use crate::apply::{Apply, older};
 use crate::error::ApplyError;
 use crate::rows::kv::index::{KeyIndex, Version};
 use crate::rows::kv::range::wanted;
@@ -67,11 +67,11 @@ pub(crate) fn delete_range(
 }
 
 pub(crate) fn txn(apply: &mut Apply<'_>, txn: &TxnRequest) -> Result<TxnResponse, ApplyError> {
-    let checked = match apply.head.format {
-        ..format::BOUNDED => check::check_way(txn),
-        format::BOUNDED => check::check_txn(txn),
-        // The API enforces a member's configured limit; apply enforces only the ceiling.
-        _ => check::check_txn_within(txn, TXN_OPERATIONS_CEILING),
+    // The API enforces a member's configured limit; apply enforces only the ceiling.
+    let checked = if apply.has(format::CALENDAR) {
+        check::check_txn_within(txn, TXN_OPERATIONS_CEILING)
+    } else {
+        older::store::check_txn(apply, txn)
     };
     let weigh = |writer: &mut Writer<'_, '_>| {
         // All comparisons see the state before the transaction, and nothing changes if any operation would fail.

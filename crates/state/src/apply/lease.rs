@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use cairn_model::error::{Fault, KvReject, Reject};
 use cairn_model::ids::LeaseId;
-use cairn_model::limits::{LEASE_RESERVE_MAX, LEASE_RESERVE_SHORT, LEASE_TTL_MIN, LEASES_MAX};
+use cairn_model::limits::{LEASE_RESERVE_SHORT, LEASE_TTL_MIN, LEASES_MAX};
 use cairn_model::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
     LeaseRevokeResponse,
@@ -30,8 +30,8 @@ use cairn_model::rules::format;
 use cairn_model::rules::lease::check_grant;
 use cairn_model::time::ClusterTime;
 
-use crate::apply::Apply;
 use crate::apply::kv::drop_leased;
+use crate::apply::{Apply, older};
 use crate::error::ApplyError;
 use crate::rows::kv::header;
 use crate::rows::lease::{find, over};
@@ -89,7 +89,7 @@ pub(crate) fn keep_alive(apply: &mut Apply<'_>, keep: &LeaseKeepAliveRequest) ->
     {
         let ttl = Duration::from_secs(row.ttl_s);
         // Clients renew after a third of the TTL, so two of three renewals of a short lease fit.
-        let most = if apply.has(format::DISCONNECT) { LEASE_RESERVE_SHORT } else { LEASE_RESERVE_MAX };
+        let most = older::store::lease_reserve(apply).unwrap_or(LEASE_RESERVE_SHORT);
         row.reserved_ms = (ClusterTime(apply.head.cluster_time_ms) + ttl + (ttl * 3 / 4).min(most)).0;
         row.reserved_term = apply.head.applied_term;
     }

@@ -135,14 +135,6 @@ fn forget(apply: &mut Apply<'_>, session: SessionId, from: Seq, to: Seq) -> Resu
     Ok(bytes)
 }
 
-/// Counts the replies that were cached before format 8.
-pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    REPLIES.all().for_each(&apply.rows, |reply| {
-        apply.head.replies_bytes += reply.value_bytes().len() as u64;
-        Ok(())
-    })
-}
-
 pub(crate) fn open(
     apply: &mut Apply<'_>,
     open: &v1::OpenSession,

@@ -31,7 +31,7 @@ use cairn_model::time::{ClusterTime, WallTime};
 
 use crate::apply::namespace::{self, account};
 use crate::apply::network::{allocation, containers};
-use crate::apply::{Apply, disconnect, job, room, save, service, volume, workflow};
+use crate::apply::{Apply, disconnect, job, older, room, save, service, volume, workflow};
 use crate::error::{ApplyError, conflict};
 use crate::rows::namespace::account::Delta;
 use crate::rows::task::{find, find_name, find_once, is_legal, live_max, may_create};
@@ -133,21 +133,19 @@ fn submit_spec(
     check_spec(spec)?;
     let mut spec = spec.cloned().unwrap_or_default();
     if let Some(live) = find_name(&apply.rows, &spec.name)?.filter(|task| !is_ended(task)) {
-        let untraced = |mut spec: TaskSpec| {
-            spec.env.retain(|variable| variable.name != SUBMITTED_IN || !apply.has(format::TRACED));
-            spec
+        let why = if !apply.has(format::DISCONNECT) {
+            older::task::why_no_repeat(apply, &live, &spec)
+        } else if live.stop_wanted {
+            Some(frozen::task::IS_STOPPING)
+        } else if !has_spec(&live, &spec) || live.options != options {
+            Some(frozen::task::HAS_OTHER_SPEC)
+        } else {
+            None
         };
-        // Earlier formats compare no options, and count a stopping task as the submitted one.
-        let is_strict = apply.has(format::DISCONNECT);
-        let why = match live.spec.map(untraced) == Some(untraced(spec.clone())) {
-            _ if is_strict && live.stop_wanted => frozen::task::IS_STOPPING,
-            true if !is_strict || live.options == options => {
-                return Ok(v1::SubmitTaskReply { id: live.id, name: spec.name, created: false });
-            }
-            _ => frozen::task::HAS_OTHER_SPEC,
+        return match why {
+            Some(why) => conflict(frozen::task::name_taken(&spec.name, live.id, why)),
+            None => Ok(v1::SubmitTaskReply { id: live.id, name: spec.name, created: false }),
         };
-        let text = frozen::task::name_taken(&spec.name, live.id, why);
-        return conflict(text);
     }
     if !may_create(&apply.head) {
         let limit = live_max(&apply.head);
@@ -159,6 +157,15 @@ fn submit_spec(
     let name = spec.name.clone();
     let id = create(apply, Task { spec: Some(spec), options, ..Task::default() })?;
     Ok(v1::SubmitTaskReply { id: id.0, name, created: true })
+}
+
+/// Whether a task has this spec, whichever span has submitted either.
+pub(super) fn has_spec(task: &Task, spec: &TaskSpec) -> bool {
+    let untraced = |mut spec: TaskSpec| {
+        spec.env.retain(|variable| variable.name != SUBMITTED_IN);
+        spec
+    };
+    task.spec.clone().map(untraced) == Some(untraced(spec.clone()))
 }
 
 pub(crate) fn submit_with(apply: &mut Apply<'_>, request: &v1::SubmitWith) -> Result<v1::SubmitTaskReply, ApplyError> {

@@ -23,7 +23,7 @@ use cairn_model::rules::worker::check_features;
 use cairn_model::time::ClusterTime;
 
 use crate::apply::volume::{self, drain};
-use crate::apply::{Apply, disconnect, event, save, service};
+use crate::apply::{Apply, disconnect, event, older, save, service};
 use crate::error::{ApplyError, catch, conflict};
 use crate::rows::feed::Change;
 use crate::rows::worker::{find, is_due, is_expired, is_legal, since_renewal};
@@ -141,36 +141,19 @@ fn note(apply: &Apply<'_>, worker: &mut Worker, register: &v1::RegisterWorker) -
     worker.features = register.features.clone();
     worker.is_disk_full = register.is_disk_full;
     worker.is_disk_short = register.is_disk_short;
-    if apply.has(format::BOUNDED) {
-        worker.life = register.life;
-    }
-    if apply.has(format::CALENDAR) {
-        worker.understands = register.understands;
-    }
-    if apply.has(format::SERVICES) {
-        vm::note(worker, register);
-    }
-    if apply.has(format::STEADY_TIME) {
-        worker.clock_ahead_ms = register.clock_ahead_ms;
-    }
-    if apply.has(format::SECRETS) {
-        worker.lacks_sealing_key = register.lacks_sealing_key;
-    }
-    if apply.has(format::ROUTES) {
-        let bounded = register.path_faults.iter().filter(|it| it.target.len().max(it.cause.len()) <= TROUBLE_BYTES_MAX);
-        worker.path_faults = bounded.take(PATH_FAULTS_MAX).cloned().collect();
-    }
-    if apply.has(format::DEPLOYS) {
-        let is_bounded =
-            |it: &v1::NodeWarnings| it.expiring_certificate.len().max(it.log_shipping_error.len()) <= TROUBLE_BYTES_MAX;
-        worker.warnings = register.warnings.clone().filter(is_bounded);
-    }
-    if apply.has(format::SIZED_VOLUMES) {
-        worker.volume_room_bytes = register.volume_room_bytes;
-    }
-    if apply.has(format::SCHEDULING) {
-        worker.counted.clone_from(&register.counted);
-    }
+    worker.life = register.life;
+    worker.understands = register.understands;
+    vm::note(worker, register);
+    worker.clock_ahead_ms = register.clock_ahead_ms;
+    worker.lacks_sealing_key = register.lacks_sealing_key;
+    let bounded = register.path_faults.iter().filter(|it| it.target.len().max(it.cause.len()) <= TROUBLE_BYTES_MAX);
+    worker.path_faults = bounded.take(PATH_FAULTS_MAX).cloned().collect();
+    let is_bounded =
+        |it: &v1::NodeWarnings| it.expiring_certificate.len().max(it.log_shipping_error.len()) <= TROUBLE_BYTES_MAX;
+    worker.warnings = register.warnings.clone().filter(is_bounded);
+    worker.volume_room_bytes = register.volume_room_bytes;
+    worker.counted.clone_from(&register.counted);
+    older::worker::drop_newer_properties(apply, worker);
     worker.proxy_reserve = crate::rows::route::reserve::of_worker(&apply.head, &apply.rows, worker)?;
     Ok(())
 }

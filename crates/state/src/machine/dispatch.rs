@@ -10,12 +10,13 @@ use cairn_model::wire::Wire as _;
 
 use super::meter::{self, Meter};
 use crate::apply::namespace::blobs;
+use crate::apply::older::{fields, upgrade};
 use crate::apply::session::{self, Begin};
 use crate::apply::workflow::{self, object};
 use crate::apply::{
     self, Apply, access, actor, alarm, assign, audit, auth, calendar, damage, deploy, disconnect, event, executor,
-    host_path, job, kv, lease, network, newer_fields, problem, project, receipt, repair, restore, route, secret,
-    service, suspicion, task, tuple, upgrade, volume, worker,
+    host_path, job, kv, lease, network, problem, project, receipt, repair, restore, route, secret, service, suspicion,
+    task, tuple, volume, worker,
 };
 use crate::command::{is_put_off, refusal, shorten_refusal};
 use crate::error::ApplyError;
@@ -31,9 +32,9 @@ pub(crate) fn execute(apply: &mut Apply<'_>, encoded: &Bytes, meter: Option<&dyn
     let began = meter.map(Meter::begin);
     // The decoded command shares the entry's buffer, so any part that is retained must be copied.
     let mut command = v1::Command::decode(encoded.clone()).context(|| "decode a command of the log".into())?;
-    newer_fields::drop_newer_fields(apply, &mut command);
+    fields::drop_newer_fields(apply, &mut command);
     let read_before = apply.budget.read();
-    newer_fields::keep_newer_fields(apply, &mut command)?;
+    fields::keep_newer_fields(apply, &mut command)?;
     let reply = execute_decoded(apply, &command);
     meter::note_work(encoded.len() as u64 + apply.budget.read().saturating_sub(read_before));
     if let Some((meter, began)) = meter.zip(began) {

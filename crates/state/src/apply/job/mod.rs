@@ -33,7 +33,7 @@ pub(crate) use self::revert::revert;
 pub(crate) use self::runs::{go_back, go_forward, on_task_ended, on_workflow_ended, start_run};
 use crate::apply::network::{allocation, containers};
 use crate::apply::workflow::object::jobs;
-use crate::apply::{Apply, event, publish, save, service, task, vm, volume};
+use crate::apply::{Apply, event, older, publish, save, service, task, volume};
 use crate::error::{ApplyError, conflict, ignore_refusal};
 use crate::rows::event::numbers_of_job;
 use crate::rows::feed::Change;
@@ -244,7 +244,7 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
     if apply.has(format::VOLUMES) {
         volume::on_removed(apply, job)?
     } else {
-        vm::on_removed(apply, job)?
+        older::volume::on_removed(apply, job)?
     }
     JOB_VERSIONS.under(&job.name).clear(&mut apply.rows)?;
     JOBS.remove(&mut apply.rows, &job.name)?;

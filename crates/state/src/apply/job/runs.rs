@@ -13,7 +13,7 @@ use cairn_model::time::ClusterTime;
 
 use super::remove_if_over;
 use crate::apply::service::{self, preparation};
-use crate::apply::{Apply, event, save, task, workflow};
+use crate::apply::{Apply, event, older, save, task, workflow};
 use crate::error::{catch, ignore_refusal};
 use crate::rows::event::numbers_of_job;
 use crate::rows::job::runs::{live, outcome, run_of};
@@ -324,18 +324,17 @@ pub(crate) fn go_forward(apply: &mut Apply<'_>, by_ms: u64) -> Result<(), Fault>
 /// Handles a backward jump of calendar time. Schedules continue from the new time, and skip times that have already
 /// fired.
 pub(crate) fn go_back(apply: &mut Apply<'_>, by: Duration) -> Result<(), Fault> {
+    if !apply.has(format::ROLLOUTS) {
+        return older::job::go_back(apply, by);
+    }
     let now = calendar::now(&apply.head).unwrap_or_default().0;
     for mut job in all(&apply.rows)? {
-        if apply.has(format::ROLLOUTS) {
-            // Runs of earlier formats were not recorded there.
-            let runs = JOB_RUNS.under(&job.name).values(&apply.rows)?;
-            for run in runs.iter().filter(|run| run.moment_ms > 0) {
-                past::insert(&mut job.past, run.moment_ms);
-            }
-            job.last_ms = job.last_ms.min(now);
-        } else {
-            job.last_ms = job.last_ms.saturating_sub(by.as_millis() as u64);
+        // A job may have runs from before it kept their times.
+        let runs = JOB_RUNS.under(&job.name).values(&apply.rows)?;
+        for run in runs.iter().filter(|run| run.moment_ms > 0) {
+            past::insert(&mut job.past, run.moment_ms);
         }
+        job.last_ms = job.last_ms.min(now);
         save::job(apply, &job)?;
     }
     Ok(())

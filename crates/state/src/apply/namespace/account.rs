@@ -5,8 +5,8 @@ use cairn_model::proto::v1::Account;
 use cairn_model::rules::format;
 
 use crate::apply::Apply;
-use crate::rows::namespace::account::{Delta, is_kept, owner, read, recount};
-use crate::schema::{Accounts, NAMESPACE_ACCOUNTS, WORKFLOW_ACCOUNTS, WORKFLOWS};
+use crate::rows::namespace::account::{Delta, is_kept, owner, read};
+use crate::schema::{Accounts, NAMESPACE_ACCOUNTS, WORKFLOW_ACCOUNTS};
 
 fn update(
     apply: &mut Apply<'_>,
@@ -46,17 +46,4 @@ pub(crate) fn assign(apply: &mut Apply<'_>, name: &str, namespace: &str) -> Resu
     update(apply, WORKFLOW_ACCOUNTS, name, |it| it.namespace = namespace.into())?;
     add_to_namespace(apply, owner(&before), -Delta::all_of(&before))?;
     add_to_namespace(apply, namespace, Delta::all_of(&before))
-}
-
-/// Opens the accounts when format 8 begins. A hosted workflow gets its namespace when a host next registers.
-pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    for (slot, account) in recount(&apply.rows)? {
-        slot.put(&mut apply.rows, &account)?;
-    }
-    for row in WORKFLOWS.all().values(&apply.rows)? {
-        if !row.namespace.is_empty() {
-            assign(apply, &row.name, &row.namespace)?;
-        }
-    }
-    Ok(())
 }

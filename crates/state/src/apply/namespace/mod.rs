@@ -16,7 +16,7 @@ use cairn_model::rules::namespace::quota::STORE_DEFAULT;
 use cairn_model::rules::namespace::{DEFAULT, of, uid};
 use cairn_model::table::Read;
 
-pub(crate) use self::quota::{count_all_tasks, count_task};
+pub(crate) use self::quota::{count_task, write_usage};
 use crate::apply::network::containers;
 use crate::apply::{Apply, auth, secret};
 use crate::error::{ApplyError, conflict};

@@ -3,7 +3,7 @@
 use cairn_model::error::Fault;
 use cairn_model::proto::v1::{Task, Usage};
 use cairn_model::rules::format;
-use cairn_model::rules::namespace::{self, DEFAULT};
+use cairn_model::rules::namespace::{self};
 
 use crate::apply::Apply;
 use crate::rows::namespace::quota::{Amounts, of_tasks};
@@ -22,18 +22,7 @@ pub(crate) fn count_task(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
     write_usage(apply, namespace, sum)
 }
 
-/// Counts the tasks of earlier formats, which are all in the default namespace.
-pub(crate) fn count_all_tasks(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    let mut sum = Amounts::default();
-    task::each_live(&apply.rows, |task| {
-        if task.job.is_empty() {
-            sum = sum.with(Amounts::of_task(task::wanted(&task)), u64::wrapping_add);
-        }
-    })?;
-    write_usage(apply, DEFAULT, sum)
-}
-
-fn write_usage(apply: &mut Apply<'_>, namespace: &str, sum: Amounts) -> Result<(), Fault> {
+pub(crate) fn write_usage(apply: &mut Apply<'_>, namespace: &str, sum: Amounts) -> Result<(), Fault> {
     match sum.usage() {
         Usage { instances: 0, .. } => TASK_USAGE.remove(&mut apply.rows, namespace).map(drop),
         usage => TASK_USAGE.put(&mut apply.rows, namespace, &usage),

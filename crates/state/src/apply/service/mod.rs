@@ -46,7 +46,7 @@ pub(crate) use self::reports::{on_heard, report_away, report_health};
 pub(crate) use self::reserve::{release as release_reserves, widen as widen_reserve};
 pub(crate) use self::rollout::{ask, drop_obsolete_hook, on_hook_ended, on_started, unguarded};
 use crate::apply::network::containers;
-use crate::apply::{Apply, event, job, publish, room, save, task, vm};
+use crate::apply::{Apply, event, job, older, publish, room, save, task};
 use crate::rows::service::{Listed, has_volume, in_place, instances};
 use crate::rows::{self, calendar};
 use crate::schema::{INSTANCES, InstanceKey};
@@ -80,18 +80,12 @@ pub(crate) fn on_changed(apply: &mut Apply<'_>, task: &Task) -> Result<(), Fault
         return Ok(());
     };
     job.changes += 1;
-    if !instance.volume.is_empty() && !apply.has(format::VOLUMES) {
-        job.home = instance.home;
-        job.volume.clone_from(&instance.volume);
-    }
-    let is_pending = |other: &Task| other.phase() == TaskPhase::Pending;
+    older::volume::on_instance_changed(apply, &mut job, instance);
     if rows::task::is_ended(task)
         && let Some(rollout) = job.rollout.as_mut()
-        && (apply.has(format::RELEASES)
-            || instance.retired_ms > 0 && in_place(&apply.rows, &task.job, instance.place)?.iter().any(is_pending))
+        && !older::job::end_is_no_progress(apply, &task.job, instance)?
     {
-        // The time that a successor has waited for this end does not count against it. Before format 8 that holds only
-        // for one that exists already.
+        // The time that a successor has waited for this end does not count against it.
         rollout.progress_ms = apply.head.cluster_time_ms;
     }
     let spec = rows::job::spec(&apply.rows, &job)?;
@@ -191,9 +185,7 @@ pub(crate) fn on_put(apply: &mut Apply<'_>, job: &mut Job, before: &JobSpec, spe
 
 /// Handles the end of an instance's attempt.
 pub(crate) fn on_attempt_ended(apply: &mut Apply<'_>, task: &mut Task, exit: &Exit) -> Result<(), Fault> {
-    if !apply.has(format::VOLUMES) {
-        vm::on_attempt_ended(apply, task, exit.reason())?;
-    }
+    older::volume::on_attempt_ended(apply, task, exit.reason())?;
     let now = calendar::now(&apply.head).unwrap_or_default().0;
     let worker = task.attempts.last().map_or(0, |attempt| attempt.worker);
     let is_replaced = apply.has(format::ROLLOUTS) && is_replaced(&apply.rows, task)?;
@@ -259,7 +251,7 @@ pub(crate) fn on_going(apply: &mut Apply<'_>, task: &mut Task, ports: &[v1::Port
     if (has_begun || instance.placement.is_some()) && !instance.volume.is_empty() {
         instance.home = worker;
     } else if !instance.volume.is_empty() {
-        vm::on_assigned(apply, instance, NodeId(worker))?;
+        older::volume::on_assigned(apply, instance, NodeId(worker))?;
     }
     let instance = name(task);
     let worker = event::worker_title(apply, NodeId(worker))?;

@@ -97,13 +97,13 @@ pub(super) fn remove(apply: &mut Apply<'_>, space: &str, tuple: &Tuple) -> Resul
     Ok(())
 }
 
-fn list_removal(apply: &mut Apply<'_>, space: &str, removal: u64, bytes: u64) -> Result<(), Fault> {
+pub(crate) fn list_removal(apply: &mut Apply<'_>, space: &str, removal: u64, bytes: u64) -> Result<(), Fault> {
     SPACE_REMOVALS.put(&mut apply.rows, SpaceKey { space, number: removal }, &())?;
     change_space(apply, space, |row| row.removed_bytes += bytes)
 }
 
 /// The space and the row of a removal.
-fn of_removal(rows: &impl Read, removal: u64) -> Result<(String, Tuple), Fault> {
+pub(crate) fn of_removal(rows: &impl Read, removal: u64) -> Result<(String, Tuple), Fault> {
     let missing = || Fault::new(format!("removal {removal} of a tuple has no row"));
     let TupleName { space, id } = TUPLE_REMOVALS.get(rows, removal)?.ok_or_else(missing)?;
     let tuple = find(rows, &space, id)?.ok_or_else(missing)?;
@@ -126,16 +126,6 @@ fn delete_removed(apply: &mut Apply<'_>, removal: u64) -> Result<(), Fault> {
     counters.deleted += 1;
     counters.removed_bytes -= pattern::bytes(&tuple.fields);
 
-    Ok(())
-}
-
-/// Lists the removals of earlier formats under their spaces.
-pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    let TupleCounters { removed, deleted, .. } = counters(&apply.head);
-    for removal in deleted + 1..=removed {
-        let (space, tuple) = of_removal(&apply.rows, removal)?;
-        list_removal(apply, &space, removal, pattern::bytes(&tuple.fields))?;
-    }
     Ok(())
 }
 

@@ -23,7 +23,7 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::tuple::{check, pattern};
 
-pub(crate) use self::index::{migrate, on_restored};
+pub(crate) use self::index::{list_removal, of_removal, on_restored};
 use crate::apply::Apply;
 use crate::error::ApplyError;
 use crate::rows;

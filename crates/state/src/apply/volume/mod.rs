@@ -52,13 +52,13 @@ use crate::apply::{Apply, save};
 use crate::error::ignore_refusal;
 use crate::rows::feed::Change;
 use crate::rows::volume::{all, find, find_any, is_stranded, of_task};
-use crate::rows::{self, job, service, task, vm, worker};
+use crate::rows::{self, job, vm};
 use crate::schema::VOLUME_ROWS;
 use crate::storage::Rows;
 use crate::wording::frozen;
 
 /// Stores a row, and updates the job and the workers' work by it.
-fn write(apply: &mut Apply<'_>, volume: &Volume) -> Result<(), Fault> {
+pub(crate) fn write(apply: &mut Apply<'_>, volume: &Volume) -> Result<(), Fault> {
     let before = find_any(&apply.rows, &volume.name)?.unwrap_or_default();
     let reserves_on = reserves::keep(apply, volume, &before.reserves_on)?;
     let volume = &Volume { reserves_on, ..volume.clone() };
@@ -85,39 +85,6 @@ fn settle(apply: &mut Apply<'_>, mut volume: Volume) -> Result<(), Fault> {
 fn draw_token(apply: &mut Apply<'_>) -> u64 {
     apply.head.attempts_assigned += 1;
     apply.head.attempts_assigned
-}
-
-/// Gives the volumes of earlier formats their rows.
-pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    let workers = worker::of_members(&apply.rows)?;
-    for job in job::all(&apply.rows)?.into_iter().filter(|job| !job.volume.is_empty()) {
-        let instances = service::instances(&apply.rows, &job.name)?;
-        // A job keeps its volume when it stops being a VM. The end of an instance without it would not release it.
-        let uses_it = |task: &&Task| {
-            service::has_volume(task) && task.instance.as_ref().is_some_and(|it| it.volume == job.volume)
-        };
-        let attempt =
-            instances.iter().filter(|task| uses_it(task) || !apply.has(format::CONTAINMENT)).find_map(task::current);
-        let holders: Vec<u64> =
-            workers.iter().filter(|one| one.volumes.contains(&job.volume)).map(|one| one.id).collect();
-        // Earlier formats start a VM on any worker that has its volume.
-        let home = match (attempt, &holders[..]) {
-            (Some(attempt), _) => attempt.worker,
-            (None, [only]) => *only,
-            (None, _) => job.home,
-        };
-        let volume = Volume {
-            name: job.volume.clone(),
-            job: job.name.clone(),
-            home,
-            is_made: holders.contains(&home) || job.home > 0 && attempt.is_none(),
-            attempt: attempt.map_or(0, |attempt| attempt.token),
-            deletes_up_to: job.removed.then_some(apply.head.attempts_assigned),
-            ..Volume::default()
-        };
-        write(apply, &volume)?;
-    }
-    Ok(())
 }
 
 /// Strands the volumes that had no home yet when a backup was made. Any worker may have created them since.

@@ -22,7 +22,7 @@ use cairn_model::time::ClusterTime;
 use std::time::Duration;
 
 use super::{draw_token, settle};
-use crate::apply::{Apply, event, job, service, task};
+use crate::apply::{Apply, event, job, older, service, task};
 use crate::error::{ApplyError, conflict, ignore_refusal, invalid};
 use crate::rows;
 use crate::rows::network::allocation;
@@ -294,14 +294,12 @@ pub(super) fn on_report(
             order.progress_ms = apply.head.cluster_time_ms;
         }
         order.progress = Some(match progress.total_bytes {
-            _ if !apply.has(format::MOVES) => {
-                Progress { done_bytes: progress.done_bytes.max(most), ..progress.clone() }
-            }
             // A target that was restarted knows the size only once it has reached the source.
             0 => Progress { trouble: progress.trouble.clone(), ..before },
             _ => progress.clone(),
         });
-        order.most_bytes = if apply.has(format::MOVES) { most.max(progress.done_bytes) } else { 0 };
+        order.most_bytes = most.max(progress.done_bytes);
+        older::volume::on_progress(apply, order, progress);
     }
     match &report.result {
         // The source's success is only the first half of a move.

@@ -58,7 +58,7 @@ pub(super) fn remember(apply: &mut Apply<'_>, work: &BackupWork, found: &Sightin
     }
 }
 
-fn new_row(apply: &Apply<'_>, key: RepositoryKey<'_>) -> Repository {
+pub(crate) fn new_row(apply: &Apply<'_>, key: RepositoryKey<'_>) -> Repository {
     Repository {
         namespace: key.namespace.into(),
         key: key.key,
@@ -110,7 +110,7 @@ fn forget_unused(apply: &mut Apply<'_>, within: &str) -> Result<(), Fault> {
 }
 
 /// The key of the repository that has a volume's last backup, and its address if a row still has that.
-fn last_destination(apply: &Apply<'_>, volume: &Volume) -> Result<Option<(u64, Option<String>)>, Fault> {
+pub(crate) fn last_destination(apply: &Apply<'_>, volume: &Volume) -> Result<Option<(u64, Option<String>)>, Fault> {
     let status = status(volume);
     if let Some(stored) = status.stored {
         return Ok(Some((stored.repository, None)));
@@ -128,23 +128,6 @@ fn last_destination(apply: &Apply<'_>, volume: &Volume) -> Result<Option<(u64, O
         found = addresses.find(|address| repository_hash(&volume.job, address) == status.repository);
     }
     Ok(Some((found.as_ref().map_or(status.repository, |address| address::key(&volume.job, address)), found)))
-}
-
-/// Makes each backup that format 9 has recorded count as knowing its repository.
-pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    for volume in all(&apply.rows)? {
-        let Some((hash, address)) = last_destination(apply, &volume)? else { continue };
-        let key = match &address {
-            Some(address) => key_for(&volume.job, address, volume.home),
-            None => RepositoryKey { namespace: namespace::of(&volume.job), key: hash, worker: 0 },
-        };
-        if !REPOSITORIES.contains(&apply.rows, key)? {
-            let address = address.as_deref().map(address::place).unwrap_or_default();
-            let row = Repository { address, last_task: status(&volume).stored_task, ..new_row(apply, key) };
-            REPOSITORIES.put(&mut apply.rows, key, &row)?;
-        }
-    }
-    Ok(())
 }
 
 pub(crate) fn on_namespace_deleted(apply: &mut Apply<'_>, name: &str) -> Result<(), Fault> {

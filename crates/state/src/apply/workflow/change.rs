@@ -15,8 +15,8 @@ use cairn_model::rules::format;
 
 use super::run::{append, is_durable, put};
 use super::{cancel, host, object, pause, reset, retention, settings, signal};
-use crate::apply::Apply;
 use crate::apply::namespace::account;
+use crate::apply::{Apply, older};
 use crate::error::{ApplyError, conflict};
 use crate::rows::namespace::account::{Delta, Growth};
 use crate::rows::workflow::find;
@@ -195,8 +195,7 @@ pub(crate) fn start_for_job(
 /// after a restore.
 fn new_key(apply: &Apply<'_>, workflow: &str, id: &str) -> Bytes {
     let now = calendar::now(&apply.head).unwrap_or_default().0;
-    // Earlier formats take the digest in the middle of the entry, where it depends on the order of all writes.
-    let digest = if apply.has(format::STABLE_RUN_KEYS) { apply.head.rows_digest } else { apply.rows.digest() };
+    let digest = older::workflow::digest_for_key(apply).unwrap_or(apply.head.rows_digest);
     let seed = format!("{workflow}/{id} {now} {digest}");
     xxhash_rust::xxh3::xxh3_128(seed.as_bytes()).to_be_bytes().to_vec().into()
 }

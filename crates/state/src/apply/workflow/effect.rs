@@ -37,7 +37,7 @@ use super::run::{
     value_max,
 };
 use super::{kept, overflow};
-use crate::apply::{Apply, newer_fields};
+use crate::apply::{Apply, older};
 use crate::command::{self, is_put_off, refusal};
 use crate::error::{ApplyError, catch};
 use crate::rows::workflow::{find, has_entry, tail};
@@ -280,7 +280,7 @@ pub(super) fn change(
     user: &str,
 ) -> Result<v1::Reply, Fault> {
     let mut command = v1::Command::decode(command.clone()).unwrap_or_default();
-    newer_fields::drop_newer_fields(apply, &mut command);
+    older::fields::drop_newer_fields(apply, &mut command);
     let kind = match command.kind {
         Some(Command::ChangeRun(change)) if !matches!(change.change, Some(Change::Reset(_) | Change::Delete(_))) => {
             Command::ChangeRun(v1::ChangeRun {

@@ -57,5 +57,5 @@ pub(crate) use self::effect::on_task_ended;
 pub(crate) use self::host::{keep_host, reassign_unseen, review_standbys, suspect_host};
 pub(crate) use self::pause::move_to_version;
 pub(crate) use self::record::record;
-pub(crate) use self::settings::{configure, count_all_stuck, migrate};
+pub(crate) use self::settings::{configure, count_stuck, write as write_settings};
 pub(crate) use self::turn::turn;

@@ -1,14 +1,9 @@
 //! Each workflow's row: its retention, its counters, and its limit of concurrent runs. Runs beyond the limit queue, and
 //! are admitted in the order of their starts.
 
-use std::collections::BTreeMap;
-use std::ops::ControlFlow;
-
 use cairn_model::error::{Fault, Reject};
 use cairn_model::limits::FAILURE_EVENTS_MAX;
 use cairn_model::proto::v1::{ConfigureWorkflow, Event, Run, RunState, WorkflowRow};
-use cairn_model::rules::workflow::is_ended;
-use cairn_model::table::Table;
 
 use super::dispatch;
 use super::run::{has_large_runs, is_durable, put, take_listed};
@@ -16,11 +11,11 @@ use super::{host, space};
 use crate::apply::{Apply, event};
 use crate::error::ApplyError;
 use crate::rows::workflow::settings::{admissible, find, holds_no_place, room};
-use crate::rows::workflow::{index, is_reported_failure, object};
-use crate::schema::{QUEUED_RUNS, RUNS, RunKey, STUCK_RUNS, WORKFLOWS};
+use crate::rows::workflow::{is_reported_failure, object};
+use crate::schema::{QUEUED_RUNS, WORKFLOWS};
 use crate::wording::{EventDetail, frozen};
 
-pub(super) fn write(apply: &mut Apply<'_>, row: &WorkflowRow) -> Result<(), Fault> {
+pub(crate) fn write(apply: &mut Apply<'_>, row: &WorkflowRow) -> Result<(), Fault> {
     WORKFLOWS.put(&mut apply.rows, &row.name, row)
 }
 
@@ -52,21 +47,12 @@ pub(super) fn never_served(workflow: &str) -> Reject {
 }
 
 /// Adds `delta` to the count of stuck runs, if this is one.
-pub(super) fn count_stuck(apply: &mut Apply<'_>, run: &Run, delta: i64) -> Result<(), Fault> {
+pub(crate) fn count_stuck(apply: &mut Apply<'_>, run: &Run, delta: i64) -> Result<(), Fault> {
     if !holds_no_place(run) || !has_large_runs(apply) {
         return Ok(());
     }
     let row = find(&apply.rows, &run.workflow)?;
     write(apply, &WorkflowRow { stuck: row.stuck.saturating_add_signed(delta), ..row })
-}
-
-/// Counts the runs that became stuck before format 8.
-pub(crate) fn count_all_stuck(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    for key in STUCK_RUNS.all().values(&apply.rows)? {
-        let run = RUNS.get(&apply.rows, &key)?;
-        count_stuck(apply, &run.unwrap_or_default(), 1)?;
-    }
-    Ok(())
 }
 
 /// Has a host load a live run again, which may be stuck. Unless cancelled, it queues if its place is taken.
@@ -161,27 +147,4 @@ pub(super) fn admit_queued(apply: &mut Apply<'_>, most: usize) -> Result<usize, 
         write(apply, &row)?;
     }
     Ok(admitted)
-}
-
-/// Builds the counters and indexes of format 7 for the runs of earlier formats.
-pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    let mut live = BTreeMap::<String, u64>::new();
-    let mut listings = Vec::new();
-    RUNS.all().each(&apply.rows, |run| {
-        for slot in index::of(&run, true) {
-            // The earlier formats have the other tables already.
-            if slot.table == Table::RunIndexes {
-                listings.push((slot, RunKey::of(&run)));
-            }
-        }
-        *live.entry(run.workflow.clone()).or_default() += u64::from(!is_ended(&run));
-        Ok(ControlFlow::Continue(()))
-    })?;
-    for (slot, key) in listings {
-        slot.put(&mut apply.rows, &key)?;
-    }
-    for (name, admitted) in live {
-        write(apply, &WorkflowRow { name, admitted, ..WorkflowRow::default() })?;
-    }
-    Ok(())
 }

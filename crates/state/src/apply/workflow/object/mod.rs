@@ -41,7 +41,7 @@ pub(crate) use self::directory::{change_deployment, check_hosted, notify_runs, p
 pub(crate) use self::invoke::{as_main, cancel, invoke_from_outside, on_ended, on_removed, on_timer, started};
 pub(crate) use self::names::release as release_name;
 pub(crate) use self::operate::{Awaited, note_awaited, operate_for_host, signal_from_outside};
-pub(crate) use self::results::{answer_more, forget_results, migrate as migrate_results, stop_awaiting, stop_waiting};
+pub(crate) use self::results::{answer_more, forget_results, stop_awaiting, stop_waiting};
 use super::run;
 use crate::apply::Apply;
 

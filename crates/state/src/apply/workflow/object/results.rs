@@ -247,31 +247,3 @@ pub(crate) fn answer_more(apply: &mut Apply<'_>, most: usize) -> Result<usize, F
 pub(crate) fn stop_waiting(apply: &mut Apply<'_>, topic: &[u8], run: &Run) -> Result<(), Fault> {
     waits_of(topic, run).clear(&mut apply.rows).map(drop)
 }
-
-/// Before format 8, a child that a run started after a reset could take the id of an earlier call, and so overwrite its
-/// result. This gives each such idempotency key a failure as its result, so that its call is still not repeated.
-pub(crate) fn migrate(apply: &mut Apply<'_>) -> Result<(), Fault> {
-    let mut lost = Vec::new();
-    let mut bytes = 0;
-    KEPT_RESULTS.all().for_each(&apply.rows, |listing| {
-        match row(&apply.rows, &listing.value()?)? {
-            Some(row) if row.outcome.is_some() => bytes += row.encoded_len() as u64 + INDEX_BYTES,
-            _ => lost.push(listing.key()?),
-        }
-        Ok(())
-    })?;
-    let outcome = Some(object::failure(410, frozen::object::RESULT_OVERWRITTEN));
-    let row = InvocationRow { outcome, ..InvocationRow::default() };
-    for key in lost {
-        // The hash of the key serves as a new id.
-        let id = &key.once;
-        KEPT_RESULTS.put(&mut apply.rows, key, id)?;
-        IDEMPOTENCY_KEYS.put(&mut apply.rows, key.once, id)?;
-        INVOCATIONS.put(&mut apply.rows, id, &row)?;
-        bytes += row.encoded_len() as u64 + INDEX_BYTES;
-    }
-    if let Some(counters) = &mut apply.head.objects {
-        counters.results_bytes = bytes;
-    }
-    Ok(())
-}

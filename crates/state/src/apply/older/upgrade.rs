@@ -30,9 +30,8 @@ use cairn_model::rules::format::{
     ACCESS, CONTAINMENT, DURABLE_RUNS, FIRST, LEASE_RESERVES, OWN_HISTORY, REPOSITORIES, VOLUMES, check,
 };
 
-use crate::apply::namespace::{self, account};
-use crate::apply::workflow::{self, object};
-use crate::apply::{Apply, session, tuple, volume};
+use super::{namespace, store, volume, workflow};
+use crate::apply::{Apply, route};
 use crate::rows::member;
 
 /// The term in which a founder first leads. The founding entry has term 1.
@@ -44,12 +43,8 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
     check(raise.to, apply.newest).map_err(|why| Fault::because("switch to the cluster's format", why))?;
     if member::are_the_servers(&apply.rows, &raise.members)? && raise.to > apply.head.format {
         sometimes!("a format was begun");
-        let had_volumes = apply.has(VOLUMES);
-        let had_durable_runs = apply.has(DURABLE_RUNS);
-        let had_access = apply.has(ACCESS);
-        let had_containment = apply.has(CONTAINMENT);
-        let had_repositories = apply.has(REPOSITORIES);
-        if !apply.has(LEASE_RESERVES) && raise.to >= LEASE_RESERVES {
+        let begun = apply.head.format + 1..=raise.to;
+        if begun.contains(&LEASE_RESERVES) {
             // Holders may have been told a time to live that includes this term's grace.
             apply.head.grace_floor_ms = apply.head.term_began_ms;
         }
@@ -57,25 +52,25 @@ pub(crate) fn raise(apply: &mut Apply<'_>, raise: &v1::RaiseFormat) -> Result<v1
         let is_new = apply.head.format == FIRST && (apply.head.applied_term <= FIRST_TERM || apply.head.revision <= 1);
         apply.head.compacts_own_history |= is_new && raise.to >= OWN_HISTORY;
         apply.head.format = raise.to;
-        if !had_access && apply.has(ACCESS) {
-            namespace::count_all_tasks(apply)?;
+        if begun.contains(&ACCESS) {
+            namespace::count_tasks(apply)?;
         }
-        if !had_volumes && apply.has(VOLUMES) {
-            volume::migrate(apply)?;
+        if begun.contains(&VOLUMES) {
+            volume::create_rows(apply)?;
         }
-        if !had_durable_runs && apply.has(DURABLE_RUNS) {
-            workflow::migrate(apply)?;
+        if begun.contains(&DURABLE_RUNS) {
+            workflow::index_runs(apply)?;
         }
-        if !had_containment && apply.has(CONTAINMENT) {
-            object::migrate_results(apply)?;
-            account::migrate(apply)?;
-            session::migrate(apply)?;
-            tuple::migrate(apply)?;
-            workflow::count_all_stuck(apply)?;
+        if begun.contains(&CONTAINMENT) {
+            workflow::fail_overwritten_results(apply)?;
+            namespace::open_accounts(apply)?;
+            store::count_replies(apply)?;
+            store::list_removed_tuples(apply)?;
+            workflow::count_stuck_runs(apply)?;
         }
-        if !had_repositories && apply.has(REPOSITORIES) {
-            volume::repositories::migrate(apply)?;
-            super::route::reserve_for_proxy(apply)?;
+        if begun.contains(&REPOSITORIES) {
+            volume::remember_repositories(apply)?;
+            route::reserve_for_proxy(apply)?;
         }
     }
     Ok(v1::RaiseFormatReply { format: apply.head.format })

@@ -1,0 +1,83 @@
+//! Workflows and durable objects in older formats.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use cairn_model::error::Fault;
+use cairn_model::proto::v1::{InvocationRow, WorkflowRow};
+use cairn_model::rules::format;
+use cairn_model::rules::workflow::is_ended;
+use cairn_model::table::Table;
+use cairn_model::wire::Wire as _;
+
+use crate::apply::Apply;
+use crate::apply::workflow::{count_stuck, write_settings};
+use crate::rows::workflow::object::results::{INDEX_BYTES, row};
+use crate::rows::workflow::{index, object};
+use crate::schema::{IDEMPOTENCY_KEYS, INVOCATIONS, KEPT_RESULTS, RUNS, RunKey, STUCK_RUNS};
+use crate::wording::frozen;
+
+/// Before format 9 a run's key derives from the digest in the middle of the entry, which depends on the order of all writes.
+pub(crate) fn digest_for_key(apply: &Apply<'_>) -> Option<u64> {
+    (!apply.has(format::STABLE_RUN_KEYS)).then(|| apply.rows.digest())
+}
+
+/// Builds the counters and indexes of format 7 for the runs of earlier formats.
+pub(super) fn index_runs(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    let mut live = BTreeMap::<String, u64>::new();
+    let mut listings = Vec::new();
+    RUNS.all().each(&apply.rows, |run| {
+        for slot in index::of(&run, true) {
+            // The earlier formats have the other tables already.
+            if slot.table == Table::RunIndexes {
+                listings.push((slot, RunKey::of(&run)));
+            }
+        }
+        *live.entry(run.workflow.clone()).or_default() += u64::from(!is_ended(&run));
+        Ok(ControlFlow::Continue(()))
+    })?;
+    for (slot, key) in listings {
+        slot.put(&mut apply.rows, &key)?;
+    }
+    for (name, admitted) in live {
+        write_settings(apply, &WorkflowRow { name, admitted, ..WorkflowRow::default() })?;
+    }
+    Ok(())
+}
+
+/// Counts the runs that became stuck before format 8.
+pub(super) fn count_stuck_runs(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    for key in STUCK_RUNS.all().values(&apply.rows)? {
+        let run = RUNS.get(&apply.rows, &key)?;
+        count_stuck(apply, &run.unwrap_or_default(), 1)?;
+    }
+    Ok(())
+}
+
+/// Before format 8, a child that a run started after a reset could take the id of an earlier call, and so overwrite its
+/// result. This gives each such idempotency key a failure as its result, so that its call is still not repeated.
+pub(super) fn fail_overwritten_results(apply: &mut Apply<'_>) -> Result<(), Fault> {
+    let mut lost = Vec::new();
+    let mut bytes = 0;
+    KEPT_RESULTS.all().for_each(&apply.rows, |listing| {
+        match row(&apply.rows, &listing.value()?)? {
+            Some(row) if row.outcome.is_some() => bytes += row.encoded_len() as u64 + INDEX_BYTES,
+            _ => lost.push(listing.key()?),
+        }
+        Ok(())
+    })?;
+    let outcome = Some(object::failure(410, frozen::object::RESULT_OVERWRITTEN));
+    let row = InvocationRow { outcome, ..InvocationRow::default() };
+    for key in lost {
+        // The hash of the key serves as a new id.
+        let id = &key.once;
+        KEPT_RESULTS.put(&mut apply.rows, key, id)?;
+        IDEMPOTENCY_KEYS.put(&mut apply.rows, key.once, id)?;
+        INVOCATIONS.put(&mut apply.rows, id, &row)?;
+        bytes += row.encoded_len() as u64 + INDEX_BYTES;
+    }
+    if let Some(counters) = &mut apply.head.objects {
+        counters.results_bytes = bytes;
+    }
+    Ok(())
+}
