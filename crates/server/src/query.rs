@@ -427,17 +427,17 @@ impl Query for v1::PlanJob {
         job::check_put(&put)?;
         let deployer = Deployer { rows, auth: rows.auth(), rights, head };
         let check = || {
-if is_deployer {
-deployer.check(&v1::command::Kind::PutJob(put))?;
-} else {
-deployer.preview(&spec)?;
-}
-job::check_change(head, rows, &spec)?;
-route::check_job(head, rows, &spec, rights.all().is_ok())?;
-network::allocation::check_put(rows, &spec).map(drop)
-};
-let mut reply = match check() {
-Err(error) => v1::PlanJobReply { refusal: error.into_words()?, ..Default::default() },
+            if is_deployer {
+                deployer.check(&v1::command::Kind::PutJob(put))?;
+            } else {
+                deployer.preview(&spec)?;
+            }
+            job::check_change(head, rows, &spec)?;
+            route::check_job(head, rows, &spec, rights.all().is_ok())?;
+            network::allocation::check_put(rows, &spec).map(drop)
+        };
+        let mut reply = match check() {
+            Err(error) => v1::PlanJobReply { refusal: error.into_words()?, ..Default::default() },
             // The workers register only at the release.
             Ok(()) if restore::is_held(head) => v1::PlanJobReply::default(),
             Ok(()) if spec.service.is_some() => controller::plan(head, rows, &spec)?,

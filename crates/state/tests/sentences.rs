@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Text in these calls goes to a member's log or to the simulator, and is never stored.
@@ -32,27 +33,39 @@ fn literals(code: &str) -> Vec<(String, String)> {
     parts.as_chunks().0.iter().map(|&[before, text]| (statement(before), text.to_owned())).collect()
 }
 
-/// The literals of three or more words that may be stored.
-fn sentences(code: &str) -> Vec<String> {
+/// The literals with a word that may be stored.
+fn texts(code: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (before, literal) in literals(code) {
-        let words = literal.split(' ').filter(|word| word.starts_with(char::is_alphabetic)).count();
-        if words >= 3 && !NOT_STORED.iter().any(|call| before.contains(call)) {
+        let has_word = literal.split('{').enumerate().any(|(at, part)| {
+            let outside_braces = if at == 0 { part } else { part.split_once('}').map_or("", |(_, rest)| rest) };
+            outside_braces.contains(char::is_alphabetic)
+        });
+        if has_word && !NOT_STORED.iter().any(|call| before.contains(call)) {
             found.push(literal);
         }
     }
     found
 }
 
+/// Commands spell out only names, such as those of fields and of the audit log's actions. `stored-names.txt` lists them.
 #[test]
 fn no_command_has_a_sentence_of_its_own() {
-    let example = r#"panic!("a job was busy"); Reject::Conflict(format!("job {name} is busy"))"#;
-    assert_eq!(sentences(example), ["job {name} is busy"]);
+    let example = r#"panic!("a job was busy"); conflict("busy"); format!("{a}/{b}"); format!("{name} is busy")"#;
+    assert_eq!(texts(example), ["busy", "{name} is busy"]);
 
+    let listed = BTreeSet::from_iter(include_str!("stored-names.txt").lines().map(|line| line.trim_matches('"')));
+    let mut unused = listed.clone();
     for (path, code) in sources(Path::new("apply")) {
-        let found = sentences(&code);
-        assert!(found.is_empty(), "{}: give {found:?} a code in src/wording", path.display());
+        for text in texts(&code) {
+            let advice = "give it a code in src/wording, or list it in tests/stored-names.txt if it is a name";
+            // A new command brings its action in the audit log, which no user reads as a sentence.
+            let is_action = path.ends_with("audit.rs") && text.split(' ').count() <= 2;
+            assert!(is_action || listed.contains(&*text), "{}: {text:?} may be stored; {advice}", path.display());
+            unused.remove(&*text);
+        }
     }
+    assert!(unused.is_empty(), "released members store {unused:?}, so undo the change");
 }
 
 #[test]

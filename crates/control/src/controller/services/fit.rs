@@ -255,8 +255,8 @@ pub fn plan(head: &Head, rows: &View, spec: &JobSpec) -> Result<PlanJobReply, Fa
     room.scene = without(&room.scene, view.instances.iter().filter(is_surplus).filter(|it| !view.outlasts_update(it)));
     let mut reply = PlanJobReply { wanted: view.wanted.len() as u32, ..PlanJobReply::default() };
     if let Err(error) = template::check_cycles(rows, spec) {
-reply.refusal = error.into_words()?;
-}
+        reply.refusal = error.into_words()?;
+    }
     if view.is_on_all_workers() && view.wanted.is_empty() {
         let why = room.never_fits(&Task { instance: None, ..first.clone() });
         let is_permanent = why.is_some();
