@@ -98,6 +98,9 @@ fn growth_needs_room_on_a_majority_whichever_member_leads() {
                 sim.wait(4).await;
                 let refusal = format!("{:?}", client.put(b"key", b"two are short", None).await);
                 assert!(refusal.contains("no majority of the voters has room"), "{refusal}");
+                let problems = client.overview(false).await.unwrap().problems;
+                let full = Vec::from_iter(problems.iter().filter(|it| it.kind == "disk_short"));
+                assert!(full.len() == 2 && full.iter().all(|it| it.impact == "outage"), "{problems:?}");
                 client.delete(b"key", None).await.unwrap();
                 sim.0.members[0].disk.set_capacity(u64::MAX);
                 sim.wait(3).await;

@@ -340,7 +340,8 @@ fn missed_workers(instances: &[Task], served: &BTreeSet<Option<u32>>) -> Vec<Par
             workers.extend([instance.home, instance.pinned_to]);
             workers.extend(task.borrowed.iter().chain(&task.more_borrowed).map(|borrowed| borrowed.home));
         }
-        if !task::is_ended(task) && task.phase() != TaskPhase::Pending || is_waiting {
+        // An instance with a volume waits for that volume's worker, wherever its predecessors have run.
+        if !task::is_ended(task) && task.phase() != TaskPhase::Pending || is_waiting && !service::has_volume(task) {
             workers.extend(last.map(|attempt| attempt.worker));
         }
     }

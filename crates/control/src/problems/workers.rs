@@ -34,7 +34,7 @@ pub(super) fn examine(head: &Head, rows: &View, findings: &mut Findings) -> Resu
             Some(worker) if worker.drain_wanted => continue,
             Some(worker) if worker.status() == WorkerStatus::Offline => "is offline",
             Some(worker) if is_silent(worker, now) && worker.lease_ms > 0 => {
-                "was stopped, and has left its tasks running"
+                "was stopped, and may have left its tasks running for five minutes"
             }
             Some(worker) if is_silent(worker, now) => "does not renew its lease",
             Some(_) => continue,

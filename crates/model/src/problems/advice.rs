@@ -114,7 +114,7 @@ pub(super) fn of(kind: Kind) -> Advice {
         Kind::VolumeBackup => (
             Impact::DataAtRisk,
             "The loss of its worker would lose more than planned.",
-            "Correct that cause. Then take a backup with `cairn volume backup`, or wait for the next scheduled one.",
+            "Correct that cause. Then take a backup, or wait for the next scheduled one.",
         ),
         Kind::BackupRepository => (Impact::DataAtRisk, "A restore may fail.", "See docs/reference/repositories.md"),
         Kind::PortMoved => (

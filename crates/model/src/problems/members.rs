@@ -142,6 +142,8 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
         let problem = Problem::new(Kind::WorkerOffline, Subject::Worker, id, cause).with_remedy(remedy);
         problems.push(problem.breaking(Part::Node(id)));
     }
+    let is_short = |id: &&NodeId| matches!(answers.get(id), Some(Ok(own)) if own.short_of_space.is_some());
+    let lacks_room = 2 * voters.iter().filter(is_short).count() >= voters.len();
     for (id, own) in answers.iter().filter_map(|(id, answer)| Some((id, answer.ok()?))) {
         if own.cluster_id != status.cluster_id {
             let cause = format!(
@@ -192,7 +194,7 @@ pub fn examine(status: &StatusReply, answers: &BTreeMap<NodeId, Result<&StatusRe
             let text = format!("Member {id} is short of space, with {} MiB free: {what}.", free >> 20);
             let mut problem =
                 Problem::new(Kind::DiskShort, Subject::Member, id, text).with_remedy(format!("{advice}."));
-            if id.0 == status.leader {
+            if id.0 == status.leader || lacks_room && voters.contains(id) {
                 problem = problem.with_impact(Impact::Outage, "Writes and new tasks are refused.");
             }
             problems.push(problem.breaking(Part::Disk(id.0)));
