@@ -84,6 +84,9 @@ async fn set(client: &Client, url: String, output: Output) -> Result<(), Failure
         log = client.webhook().await?;
     }
     print(&log, output);
+    if log.failure.contains("UnknownIssuer") {
+        tell!("add the receiver's CA to the file that the servers have as their --tls-ca");
+    }
     if log.delivered == before || !log.failure.is_empty() {
         return Err(Failure::Refused("the webhook is set, but has taken no message".into()));
     }

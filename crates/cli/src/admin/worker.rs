@@ -283,8 +283,18 @@ impl WorkerCommand {
             }
             Self::Resume { worker } => {
                 let id = id_of(&client, worker).await?;
-                client.set_worker_status(id, WorkerStatus::Online).await?;
-                (id, WorkerStatus::Online)
+                // A node that stops drains its worker, and takes a longer lease to keep its tasks.
+                let is_stopped =
+                    |it: &Worker| it.status() == WorkerStatus::Draining && it.lease_ms > 0 && !it.drain_wanted;
+                if client.list_workers().await?.iter().any(|it| it.id == id.0 && is_stopped(it)) {
+                    tell!(
+                        "nothing has changed: this worker drains because its node was stopped. Start that, and it takes tasks again"
+                    );
+                    (id, WorkerStatus::Draining)
+                } else {
+                    client.set_worker_status(id, WorkerStatus::Online).await?;
+                    (id, WorkerStatus::Online)
+                }
             }
         };
         let (id, status) = (set.0, status_name(set.1));

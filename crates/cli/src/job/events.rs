@@ -56,6 +56,9 @@ impl EventsCommand {
             after = events.last().map_or(after, |event| event.number);
             let is_first = std::mem::take(&mut limit) > 0;
             print_events(connection.output, &events, is_first && !self.follow);
+            if !self.follow && since_ms > 0 && events.len() == self.limit as usize {
+                tell!("there may be earlier events: --limit takes up to 100, and --until shows those before a time");
+            }
             if !self.follow || output::unprinted().is_some() {
                 return Ok(());
             }

@@ -4,11 +4,12 @@ pub(crate) mod archive;
 pub(crate) mod backups;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use cairn_jobs::volume::{Row, rows};
 use cairn_jobs::worker::WorkerName;
 use cairn_model::ids::NodeId;
-use cairn_model::proto::v1::{DecideCopy, ListVolumesReply, Volume};
+use cairn_model::proto::v1::{DecideCopy, ListVolumesReply, MemberRole, Volume};
 use cairn_model::rules::namespace;
 use cairn_operate::volume::wait_for_health;
 use cairn_sdk::client::{Client, ClientError};
@@ -20,6 +21,9 @@ use crate::units::bytes_text;
 use crate::vm::orders;
 use crate::worker_names::{Titles, id_of, optional_id, titles};
 use crate::{Connection, Failure, Output, output};
+
+const LOSS_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const LOSS_POLLS_MAX: usize = 40;
 
 /// The commands for volumes.
 #[derive(Subcommand)]
@@ -230,7 +234,9 @@ impl VolumeCommand {
                 output::told(connection.output, &HomeView { name: &owner, home }, &[&owner, &home.to_string()], words);
             }
             Self::Delete { name, force } => {
-                let name = &find(&client, &all, name)?.name;
+                let volume = find(&client, &all, name)?;
+                await_loss(&client, volume).await?;
+                let name = &volume.name;
                 client.delete_volume(name, *force).await?;
                 let document = Deleted { name, deleted: true };
                 output::told(connection.output, &document, &[name], format_args!("volume {name} is deleted"));
@@ -277,6 +283,24 @@ async fn decide(
 /// The instance that a service's volume belongs to.
 fn instance(volume: &Volume) -> Option<String> {
     volume.place.map(|place| format!("{}/{place}", volume.job))
+}
+
+/// Waits until the leader has given up the instance on a volume whose worker has just been removed.
+async fn await_loss(client: &Client, volume: &Volume) -> Result<(), Failure> {
+    if volume.attempt == 0 {
+        return Ok(());
+    }
+    let members = client.status().await?.members;
+    if !members.iter().flat_map(|row| &row.member).any(|it| it.id == volume.home && it.role() == MemberRole::Removed) {
+        return Ok(());
+    }
+    for _ in 0..LOSS_POLLS_MAX {
+        if !client.list_volumes().await?.volumes.iter().any(|it| it.name == volume.name && it.attempt > 0) {
+            break;
+        }
+        client.pause(LOSS_POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// A volume by its own name, or by that of its instance or VM.
