@@ -16,6 +16,7 @@ use cairn_model::limits;
 use cairn_raft::core::Flow;
 use cairn_raft::manager::Observer;
 use cairn_raft::tail::Retention;
+use cairn_server::Bounds;
 use cairn_state::executor::Registry;
 use cairn_state::format;
 use cairn_worker::{Offer, WorkerConfig};
@@ -59,24 +60,18 @@ pub struct NodeBuilder {
     pub(crate) flow: Flow,
     pub(crate) chunk_bytes: usize,
     pub(crate) events_max: usize,
-    pub(crate) progress_interval: Duration,
+    pub(crate) bounds: Bounds,
     pub(crate) role: Role,
     pub(crate) worker: WorkerConfig,
     pub(crate) offer: Offer,
     pub(crate) keeps_tasks: bool,
-    pub(crate) free_space_floor: u64,
-    pub(crate) keys_quota: u64,
-    pub(crate) txn_operations: usize,
-    pub(crate) password_rounds: NonZeroU32,
     pub(crate) history: Option<History>,
     pub(crate) standby: bool,
     pub(crate) lease_reads: bool,
-    pub(crate) newest_format: u32,
     pub(crate) entry_reads: u64,
     pub(crate) scrub_pause: Duration,
     pub(crate) issuer: Option<Arc<dyn Issuer>>,
     pub(crate) sealing_keys: Option<Arc<dyn SealingKeys>>,
-    pub(crate) answer_budget: u64,
     pub(crate) threads: usize,
     pub(crate) collector: Option<Channel>,
     pub(crate) sample_ratio: f64,
@@ -109,24 +104,26 @@ impl NodeBuilder {
             flow: Flow::default(),
             chunk_bytes: limits::SNAPSHOT_CHUNK_BYTES,
             events_max: limits::EVENTS_MAX,
-            progress_interval: limits::PROGRESS_INTERVAL,
+            bounds: Bounds {
+                free_space_floor: limits::FREE_SPACE_FLOOR,
+                keys_quota: limits::KEYS_QUOTA,
+                txn_operations: limits::TXN_OPERATIONS_MAX,
+                password_rounds: limits::PASSWORD_ROUNDS,
+                newest_format: format::NEWEST,
+                progress_interval: limits::PROGRESS_INTERVAL,
+                answer_budget: limits::ANSWER_BUDGET_BYTES,
+            },
             role: Role::default(),
             worker: WorkerConfig::default(),
             offer: Offer::default(),
             keeps_tasks: false,
-            free_space_floor: limits::FREE_SPACE_FLOOR,
-            keys_quota: limits::KEYS_QUOTA,
-            txn_operations: limits::TXN_OPERATIONS_MAX,
-            password_rounds: limits::PASSWORD_ROUNDS,
             history: None,
             standby: false,
             lease_reads: false,
-            newest_format: format::NEWEST,
             entry_reads: limits::READ_BYTES_MAX,
             scrub_pause: crate::scrub::PAUSE,
             issuer: None,
             sealing_keys: None,
-            answer_budget: limits::ANSWER_BUDGET_BYTES,
             threads: 1,
             collector: None,
             sample_ratio: 1.0,
@@ -207,7 +204,7 @@ impl NodeBuilder {
     /// Sets the interval between progress notifications on an idle watch that requested them. Range:
     /// [`limits::PROGRESS_INTERVAL_MIN`] to [`limits::PROGRESS_INTERVAL_MAX`]. Default: [`limits::PROGRESS_INTERVAL`].
     pub fn watch_progress_interval(mut self, interval: Duration) -> Self {
-        self.progress_interval = interval;
+        self.bounds.progress_interval = interval;
         self
     }
 
@@ -240,14 +237,14 @@ impl NodeBuilder {
     /// Sets the free disk space, in bytes, below which the node rejects commands that grow the state. Default:
     /// [`limits::FREE_SPACE_FLOOR`].
     pub fn free_space_floor(mut self, bytes: u64) -> Self {
-        self.free_space_floor = bytes;
+        self.bounds.free_space_floor = bytes;
         self
     }
 
     /// Sets the quota for keys and their history, in bytes. As leader, the node raises the NOSPACE alarm above it. At
     /// least 1; [`u64::MAX`] means unlimited. Default: [`limits::KEYS_QUOTA`].
     pub fn keys_quota(mut self, bytes: u64) -> Self {
-        self.keys_quota = bytes;
+        self.bounds.keys_quota = bytes;
         self
     }
 
@@ -255,14 +252,14 @@ impl NodeBuilder {
     /// may have three times as many. Range: 1 to [`limits::TXN_OPERATIONS_CEILING`]. Default:
     /// [`limits::TXN_OPERATIONS_MAX`].
     pub fn txn_operations_max(mut self, operations: usize) -> Self {
-        self.txn_operations = operations;
+        self.bounds.txn_operations = operations;
         self
     }
 
     /// Sets the iteration count of password hashing, and thus the cost of a guess. Default:
     /// [`limits::PASSWORD_ROUNDS`].
     pub fn password_rounds(mut self, rounds: NonZeroU32) -> Self {
-        self.password_rounds = rounds;
+        self.bounds.password_rounds = rounds;
         self
     }
 
@@ -292,7 +289,7 @@ impl NodeBuilder {
     /// format holds the whole cluster there, which keeps a downgrade possible. Range: [`format::FIRST`] to
     /// [`format::NEWEST`], the default.
     pub fn newest_format(mut self, format: u32) -> Self {
-        self.newest_format = format;
+        self.bounds.newest_format = format;
         self
     }
 
@@ -327,7 +324,7 @@ impl NodeBuilder {
     /// Limits the total memory held by large replies, in bytes. Default: [`limits::ANSWER_BUDGET_BYTES`].
     #[doc(hidden)]
     pub fn answer_budget(mut self, bytes: u64) -> Self {
-        self.answer_budget = bytes;
+        self.bounds.answer_budget = bytes;
         self
     }
 
@@ -462,11 +459,11 @@ impl NodeBuilder {
         within("snapshot chunk bytes", &self.chunk_bytes, 1..=limits::MESSAGE_BYTES_MAX / 2)?;
         within("events per watch batch", &self.events_max, 1..=limits::EVENTS_MAX)?;
         let intervals = limits::PROGRESS_INTERVAL_MIN..=limits::PROGRESS_INTERVAL_MAX;
-        within("interval of progress notifications", &self.progress_interval, intervals)?;
-        within("key quota in bytes", &self.keys_quota, 1..=u64::MAX)?;
-        within("operations in a transaction", &self.txn_operations, 1..=limits::TXN_OPERATIONS_CEILING)?;
+        within("interval of progress notifications", &self.bounds.progress_interval, intervals)?;
+        within("key quota in bytes", &self.bounds.keys_quota, 1..=u64::MAX)?;
+        within("operations in a transaction", &self.bounds.txn_operations, 1..=limits::TXN_OPERATIONS_CEILING)?;
         let reads = limits::SESSION_ANSWER_BYTES_MAX as u64..=limits::READ_BYTES_MAX;
         within("bytes that an entry reads", &self.entry_reads, reads)?;
-        within("format of the state", &self.newest_format, format::ALL)
+        within("format of the state", &self.bounds.newest_format, format::ALL)
     }
 }

@@ -10,9 +10,9 @@ use cairn_model::io::Listener;
 use cairn_model::limits;
 use cairn_raft::log::Identity;
 use cairn_raft::manager::{self, Setup};
+use cairn_server::Server;
 use cairn_server::freshness::Freshness;
 use cairn_server::invoker::Invoker;
-use cairn_server::{Bounds, Server};
 use cairn_state::machine::State;
 use cairn_state::member;
 use cairn_worker::{Worker, WorkerConfig};
@@ -78,13 +78,13 @@ impl NodeBuilder {
         let admin = admin.transpose().context(|| "open the admin port".into())?;
         divergence::check_mark(&*io.disk)?;
         salvage::warn_of_interruption(&*io.disk);
-        space::make_room(&*io.disk, self.free_space_floor);
+        space::make_room(&*io.disk, self.bounds.free_space_floor);
         let mut log = open_log(&*io.disk)?;
         let uuid = log.uuid(|| draw_uuid(&io))?;
         let found = log.joined()?;
         let was_member = found.is_some();
         let executors = self.executors.versions();
-        let joins = Joins::Server { standby: self.standby, format: self.newest_format };
+        let joins = Joins::Server { standby: self.standby, format: self.bounds.newest_format };
         match found {
             Some(joined) => check_role(&io, &joined, self.role)?,
             None if self.peers.is_empty() => {
@@ -101,7 +101,8 @@ impl NodeBuilder {
         let identity = Identity::of(&joined);
         // Read the log before opening the state, so that a corrupt log leaves the state untouched.
         let changed = if was_member { log.changed_members()? } else { Vec::new() };
-        let machine = State::open_or_heal(io.disk.clone(), log.installed()?, log.compacted()?, self.newest_format)?;
+        let machine =
+            State::open_or_heal(io.disk.clone(), log.installed()?, log.compacted()?, self.bounds.newest_format)?;
         let machine = machine.entry_reads(self.entry_reads).with_executors(self.executors)?;
         let bootstraps = self.origin == Origin::Bootstrap;
         let mut seeds = match self.origin {
@@ -138,7 +139,7 @@ impl NodeBuilder {
             address: address.clone(),
             // With a corrupt state, the member learns of its removal from its peers.
             removed: reader.check().is_ok() && member::is_removed(&reader.view()?.1, identity.id)?,
-            format: self.newest_format,
+            format: self.bounds.newest_format,
             started,
             election_ticks: (self.election_timeout.as_millis() / limits::TICK.as_millis()) as usize,
             lease_reads: self.lease_reads,
@@ -149,7 +150,7 @@ impl NodeBuilder {
                 reader: reader.clone(),
                 disk: io.disk.clone(),
                 chunk_bytes: self.chunk_bytes,
-                free_space_floor: self.free_space_floor,
+                free_space_floor: self.bounds.free_space_floor,
                 import: None,
                 defragmenter: machine.defragmenter(),
             },
@@ -159,16 +160,7 @@ impl NodeBuilder {
         };
         let (raft, incarnation, manager) = manager::start(setup)?;
         let outputs = cairn_worker::outputs(&io).filter(|_| self.role == Role::Both);
-        let bounds = Bounds {
-            free_space_floor: self.free_space_floor,
-            keys_quota: self.keys_quota,
-            txn_operations: self.txn_operations,
-            password_rounds: self.password_rounds,
-            newest_format: self.newest_format,
-            progress_interval: self.progress_interval,
-            answer_budget: self.answer_budget,
-        };
-        let server = Server::new(io.clone(), identity, raft, reader, outputs.clone(), metrics, bounds);
+        let server = Server::new(io.clone(), identity, raft, reader, outputs.clone(), metrics, self.bounds);
         if let Some(keys) = self.sealing_keys {
             server.set_sealing_keys(keys);
         }

@@ -9,6 +9,7 @@ use cairn_sys::access;
 use clap::ValueEnum;
 use serde::Deserialize;
 
+use super::settings::with_settings;
 use crate::units::Amount;
 
 /// The role of a node in its cluster.
@@ -33,10 +34,20 @@ impl From<Role> for cairn_node::Role {
     }
 }
 
-/// The keys of `cairn.toml`. An unknown key is an error.
-#[derive(Debug, Default, Deserialize, PartialEq)]
-#[serde(deny_unknown_fields)]
-pub struct Config {
+macro_rules! config {
+    ({ $($fields:tt)* } $($setting:ident: $type:ty,)*) => {
+        /// The keys of `cairn.toml`. An unknown key is an error.
+        #[derive(Debug, Default, Deserialize, PartialEq)]
+        #[serde(deny_unknown_fields)]
+        pub struct Config {
+            $(pub $setting: Option<$type>,)*
+            $($fields)*
+        }
+    };
+}
+pub(super) use config;
+
+with_settings!({
     /// Data directory.
     pub data_dir: Option<PathBuf>,
     /// Address to listen on.
@@ -83,20 +94,6 @@ pub struct Config {
     pub sealing_key: Option<PathBuf>,
     /// Allow an address beyond this machine without TLS or without a token.
     pub insecure: Option<bool>,
-    /// Shortest election timeout, in milliseconds.
-    pub election_timeout_ms: Option<u64>,
-    /// Applied log entries kept for members that are behind.
-    pub log_entries: Option<u64>,
-    /// Free disk space below which puts and tasks are refused.
-    pub free_space_floor: Option<Amount>,
-    /// Space for keys and their history while the node leads.
-    pub keys_quota: Option<Amount>,
-    /// Operations in a transaction.
-    pub max_txn_ops: Option<usize>,
-    /// Automatic compaction while the node leads.
-    pub history: Option<Amount>,
-    /// Time between progress notifications of an idle watch.
-    pub watch_progress_notify_interval: Option<Amount>,
     /// Directory of scheduled backups.
     pub backup_dir: Option<PathBuf>,
     /// Repository of restic for them, in place of that.
@@ -117,8 +114,6 @@ pub struct Config {
     pub standby: Option<bool>,
     /// Answer linearizable reads under a leader lease.
     pub lease_reads: Option<bool>,
-    /// Newest state format that the node supports.
-    pub format_max: Option<u32>,
     /// Role of the node: server, worker or both.
     pub role: Option<Role>,
     /// Name of the worker.
@@ -154,7 +149,7 @@ pub struct Config {
     /// Files of the Firecracker driver.
     #[serde(default)]
     pub firecracker: FirecrackerConfig,
-}
+});
 
 impl Config {
     /// Reads a file; without one, nothing is set.

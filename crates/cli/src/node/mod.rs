@@ -13,6 +13,7 @@ mod reload;
 mod remembered;
 mod sealing;
 mod serve;
+mod settings;
 pub(super) mod setup;
 pub(super) mod start;
 pub(super) mod stopped;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use cairn_drivers::node_io;
 use cairn_model::error::{Context, Fault};
-use cairn_model::history::History;
 use cairn_model::ids::Address;
 use cairn_model::io::{Io, Launcher};
 use cairn_model::proto::v1::DebugFile;
@@ -15,7 +14,6 @@ use cairn_node::Role;
 use cairn_node::api::Program;
 use cairn_node::api::dashboard::Pages;
 use cairn_node::{Node, NodeBuilder, Origin};
-use cairn_raft::tail::Retention;
 use cairn_sys::text;
 use cairn_worker::{Offer, WorkerConfig};
 use futures_util::future::OptionFuture;
@@ -26,6 +24,7 @@ use super::objects::Objects;
 use super::reload::Reloader;
 use super::remembered::Remembered;
 use super::sealing::Sealing;
+use super::settings::Settings;
 use super::stopped::{check_no_tasks, leave_watchdog};
 use super::traces::Traces;
 use crate::access::{Access, ServerTls};
@@ -52,8 +51,7 @@ pub struct Options {
     pub server_tls: Option<ServerTls>,
     pub sealing: Sealing,
     pub insecure: bool,
-    pub election_timeout: Duration,
-    pub retention: Retention,
+    pub settings: Settings,
     pub role: cairn_node::Role,
     /// False for `cairn dev --no-worker`, which touches neither tasks nor their files.
     pub has_launcher: bool,
@@ -66,14 +64,8 @@ pub struct Options {
     pub remembered: Option<Remembered>,
     pub service_ports: Option<RangeInclusive<u16>>,
     pub firecracker: cairn_drivers::FirecrackerConfig,
-    pub floor: u64,
-    pub keys_quota: u64,
-    pub txn_operations: usize,
-    pub history: Option<History>,
-    pub progress_interval: Duration,
     pub standby: bool,
     pub lease_reads: bool,
-    pub format_max: u32,
     pub traces: Traces,
     pub ingress: Option<Address>,
     pub objects: Objects,
@@ -139,24 +131,16 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
         options.offer.warnings(&options.worker, launcher.resources()).iter().for_each(|text| tracing::warn!("{text}"));
     }
     let mut builder = options
-        .history
-        .into_iter()
-        .fold(NodeBuilder::new(io, options.listen), NodeBuilder::history)
+        .settings
+        .configure(NodeBuilder::new(io, options.listen))
         .connection_threads(options.threads)
         .program(program)
         .sealing_keys(sealing_keys)
         .issuer(std::sync::Arc::new(cairn_drivers::acme::Acme))
         .origin(options.origin)
         .peers(options.peers)
-        .election_timeout(options.election_timeout)
-        .log_kept(options.retention)
-        .free_space_floor(options.floor)
-        .keys_quota(options.keys_quota)
-        .txn_operations_max(options.txn_operations)
-        .watch_progress_interval(options.progress_interval)
         .standby(options.standby)
         .lease_reads(options.lease_reads)
-        .newest_format(options.format_max)
         .role(options.role)
         .wants_certificate(wants_certificate)
         .worker(options.worker)
@@ -191,7 +175,8 @@ pub(crate) async fn serve(data_dir: &Path, mut options: Options, announce: impl 
     // Notify before `wait_ready`: the first member to return from an outage may wait indefinitely for a quorum.
     notify_ready();
     let _checking = advertises.then(|| node.check_advertised());
-    let backups = options.backups.and_then(|plan| plan.start(&node, &*spawn, (data_dir, options.floor)));
+    let floor = options.settings.free_space_floor.unwrap_or(cairn_model::limits::FREE_SPACE_FLOOR);
+    let backups = options.backups.and_then(|plan| plan.start(&node, &*spawn, (data_dir, floor)));
     let id = node.identity().id;
     let mut removed = false;
     let ready = tokio::select! {

@@ -2,23 +2,16 @@
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use cairn_drivers::{FreshDir, node_io};
 use cairn_model::consensus::LOG_FILE;
 use cairn_model::error::{Context, Fault};
-use cairn_model::history::History;
 use cairn_model::ids::Address;
-use cairn_model::limits::{
-    CONNECTION_THREADS_MAX, ELECTION_TIMEOUT, FREE_SPACE_FLOOR, KEYS_QUOTA, LOG_ENTRIES_KEPT, PROGRESS_INTERVAL,
-    TXN_OPERATIONS_CEILING, TXN_OPERATIONS_MAX,
-};
+use cairn_model::limits::CONNECTION_THREADS_MAX;
 use cairn_model::proto::v1::Counted;
 use cairn_model::rules::task::NAMESPACES;
 use cairn_node::Origin;
 use cairn_raft::log::RETIRED;
-use cairn_raft::tail::Retention;
-use cairn_state::format;
 use cairn_worker::{Offer, WorkerConfig};
 use clap::{Args, FromArgMatches};
 
@@ -29,16 +22,17 @@ use super::objects::Objects;
 use super::remembered::Remembered;
 use super::sealing::Sealing;
 use super::serve::{Options, serve};
+use super::settings::Settings;
 use super::traces::Traces;
 use crate::Failure;
 use crate::access::{Access, ServerTls};
 use crate::task::placement::{counted, counted_in_file};
-use crate::units::{Amount, bytes, cpu, factor, history, memory, port_range, quota, span, whole};
+use crate::units::{Amount, bytes, cpu, factor, memory, port_range, span, whole};
 
 /// Headings of the options of `cairn start`.
-const CLUSTER: &str = "Cluster";
+pub(super) const CLUSTER: &str = "Cluster";
 const SECURITY: &str = "Security";
-const STORAGE: &str = "Storage";
+pub(super) const STORAGE: &str = "Storage";
 const TASKS: &str = "Tasks";
 
 /// Options of `cairn dev`.
@@ -183,12 +177,6 @@ pub struct Start {
     /// or pauses while its machine keeps running.
     #[arg(long, help_heading = CLUSTER)]
     lease_reads: bool,
-    /// Newest state format that the node supports [default: that of this version]
-    ///
-    /// The cluster switches to a format when all members support it, and older versions cannot go back. Hold one member
-    /// at the format of the previous version to be able to downgrade.
-    #[arg(long, help_heading = CLUSTER, value_parser = whole::<u32>("format", u64::from(format::FIRST)..=u64::from(format::NEWEST)))]
-    format_max: Option<u32>,
     #[command(flatten, next_help_heading = SECURITY)]
     access: Access,
     /// PEM file with the certificate of this node
@@ -211,38 +199,8 @@ pub struct Start {
     /// Listen beyond this machine without TLS or without a token: any client that reaches the port controls the cluster
     #[arg(long)]
     insecure: bool,
-    /// Election timeout in milliseconds, from 500 to 60000; randomized between one and two times this value [default:
-    /// 1000]
-    #[arg(long, help_heading = CLUSTER, value_parser = whole::<u64>("number of milliseconds", 0..=u64::MAX))]
-    election_timeout_ms: Option<u64>,
-    /// Applied log entries to keep for members that are behind; others get a snapshot [default: 20000]
-    #[arg(long, help_heading = STORAGE, value_parser = whole::<u64>("number of entries", 1..=u64::MAX))]
-    log_entries: Option<u64>,
-    /// Free disk space below which the node refuses puts and tasks [default: 256Mi]
-    #[arg(long, help_heading = STORAGE, value_parser = bytes)]
-    free_space_floor: Option<u64>,
-    /// Space for keys and their history, or none for no limit [default: 2Gi]
-    ///
-    /// Beyond it the alarm NOSPACE is raised and puts are refused. The leader's value counts: give it to all members,
-    /// at each start.
-    #[arg(long, help_heading = STORAGE, value_parser = quota)]
-    keys_quota: Option<u64>,
-    /// Operations in a transaction that a client sends to this member, from 1 to 10000 [default: 128]
-    #[arg(long, help_heading = STORAGE, value_parser = whole::<usize>("number of operations", 1..=TXN_OPERATIONS_CEILING as u64))]
-    max_txn_ops: Option<usize>,
-    /// History of keys to keep: all, a number of revisions such as 10000, or a duration such as 24h [default: all]
-    ///
-    /// The leader's value counts: give it to all members, at each start. Without this option, a history that consists
-    /// mostly of actors' saves and services' addresses is compacted before it fills the quota. That does not happen in a
-    /// cluster that was founded before format 8.
-    #[arg(long, help_heading = STORAGE, value_parser = history)]
-    history: Option<History>,
-    /// Time between progress notifications of an idle watch, at least 100ms [default: 10m]
-    ///
-    /// Only watches that ask for notifications get them. kubeadm sets it to 5s for kube-apiserver, whose watch caches
-    /// need it.
-    #[arg(long, help_heading = STORAGE, value_parser = span, value_name = "TIME")]
-    watch_progress_notify_interval: Option<Duration>,
+    #[command(flatten)]
+    settings: Settings,
     /// Name of the worker, which commands take in place of its id [default: the host's name]
     #[arg(long, help_heading = TASKS)]
     name: Option<String>,
@@ -337,8 +295,7 @@ impl Dev {
             server_tls: None,
             sealing,
             insecure: false,
-            election_timeout: ELECTION_TIMEOUT,
-            retention: Retention::default(),
+            settings: Settings::default(),
             role: if has_worker { cairn_node::Role::Both } else { cairn_node::Role::Server },
             has_launcher: has_worker,
             worker: WorkerConfig {
@@ -352,14 +309,8 @@ impl Dev {
             remembered: None,
             service_ports: self.service_ports,
             firecracker: Default::default(),
-            floor: FREE_SPACE_FLOOR,
-            keys_quota: KEYS_QUOTA,
-            txn_operations: TXN_OPERATIONS_MAX,
-            history: None,
-            progress_interval: PROGRESS_INTERVAL,
             standby: false,
             lease_reads: false,
-            format_max: format::NEWEST,
         };
         let listen = options.listen.clone();
         serve(&data_dir, options, |node| {
@@ -428,6 +379,7 @@ impl Start {
         let mut config = Config::read(self.config.as_deref())?;
         self.off.iter().for_each(|flag| config.turn_off(flag));
         let backups = self.backups.resolve(&config)?;
+        let settings = self.settings.or_configured(&config)?;
         let has_address = self.listen.is_some() || config.listen.is_some();
         let address = |text: Option<String>, key: &str| {
             text.map(|text| text.parse::<Address>()).transpose().context(|| format!("read {key}"))
@@ -475,18 +427,8 @@ impl Start {
             .data_dir
             .or(config.data_dir)
             .ok_or_else(|| Fault::new("no data directory; set --data-dir, or data_dir in the configuration"))?;
-        let timeout = self.election_timeout_ms.or(config.election_timeout_ms).map(Duration::from_millis);
-        let floor =
-            self.free_space_floor.or(Amount::read("free_space_floor", config.free_space_floor.as_ref(), bytes)?);
-        let keys_quota = self.keys_quota.or(Amount::read("keys_quota", config.keys_quota.as_ref(), quota)?);
         let standby = self.standby || config.standby == Some(true);
         let lease_reads = self.lease_reads || config.lease_reads == Some(true);
-        let past = self.history.or(Amount::read("history", config.history.as_ref(), history)?);
-        let progress_interval = self.watch_progress_notify_interval.or(Amount::read(
-            "watch_progress_notify_interval",
-            config.watch_progress_notify_interval.as_ref(),
-            span,
-        )?);
         let client_ca = self.client_ca.or(config.client_ca);
         let sealing_key = self.sealing_key.or(config.sealing_key);
         let given = Remembered {
@@ -562,8 +504,7 @@ impl Start {
         }
         let capacity = [offered.cpu, offered.memory, offered.disk];
         let (features, offer) = (offered.announced()?, offered.offer()?);
-        let log_entries = self.log_entries.or(config.log_entries);
-        let format_max = self.format_max.or(config.format_max);
+        let has_state_settings = Settings { max_txn_ops: None, ..settings.clone() } != Settings::default();
         match role {
             Role::Server | Role::Both if joining.tls.is_some() => {
                 return Err(Fault::new(
@@ -599,24 +540,14 @@ impl Start {
                             address of a member";
                 return Err(Fault::new(text));
             }
-            Role::Worker
-                if log_entries.is_some()
-                    || timeout.is_some()
-                    || floor.is_some()
-                    || keys_quota.is_some()
-                    || past.is_some()
-                    || format_max.is_some()
-                    || progress_interval.is_some()
-                    || client_ca.is_some() =>
-            {
+            Role::Worker if has_state_settings || client_ca.is_some() => {
                 let text = "a node with the role of a worker keeps no state: leave out log_entries, election_timeout_ms, \
                             free_space_floor, keys_quota, history, format_max, watch_progress_notify_interval and client_ca";
                 return Err(Fault::new(text));
             }
             Role::Server | Role::Worker | Role::Both => {}
         }
-        let log_entries = log_entries.unwrap_or(LOG_ENTRIES_KEPT);
-        if log_entries == 0 {
+        if settings.log_entries == Some(0) {
             return Err(Fault::new("log_entries: 0; must be at least 1"));
         }
         if client_ca.is_some() && access.token_file.is_none() {
@@ -644,7 +575,7 @@ impl Start {
             access,
             server_tls,
             sealing: sealing_key.map_or(Sealing::None, Sealing::File),
-            retention: Retention { entries: log_entries, ..Retention::default() },
+            settings,
             role: role.into(),
             has_launcher: true,
             worker: WorkerConfig { capacity, features: offered.with_name(features)?, ..WorkerConfig::default() },
@@ -654,14 +585,8 @@ impl Start {
             remembered: Some(remembered),
             service_ports: offered.service_ports,
             firecracker: config.firecracker,
-            floor: floor.unwrap_or(FREE_SPACE_FLOOR),
-            keys_quota: keys_quota.unwrap_or(KEYS_QUOTA),
-            txn_operations: self.max_txn_ops.or(config.max_txn_ops).unwrap_or(TXN_OPERATIONS_MAX),
-            history: past,
-            progress_interval: progress_interval.unwrap_or(PROGRESS_INTERVAL),
             standby,
             lease_reads,
-            format_max: format_max.unwrap_or(format::NEWEST),
             listen,
             advertise,
             ingress,
@@ -683,7 +608,6 @@ impl Start {
             origin,
             peers,
             insecure: self.insecure || config.insecure == Some(true),
-            election_timeout: timeout.unwrap_or(ELECTION_TIMEOUT),
         };
         Ok((data_dir, role, options))
     }
