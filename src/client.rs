@@ -20,6 +20,6 @@
 //! ```
 
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use cairn_node::remote::Remote;
+pub use cairn_node::worker::remote::Remote;
 #[doc(inline)]
 pub use cairn_sdk::client::*;

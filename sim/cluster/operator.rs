@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cairn_model::ids::{Address, NodeId};
 use cairn_model::proto::v1::{self, Worker, WorkerStatus};
-use cairn_node::state_machine::open_state;
+use cairn_node::storage::state_machine::open_state;
 use cairn_raft::log::Log;
 use cairn_state::{format, member};
 use madsim::time::TimeHandle;

@@ -11,7 +11,7 @@ use cairn_model::limits::{
 use cairn_model::proto::mvccpb::KeyValue;
 use cairn_model::proto::v1::{self, Head, Resources, Task, Worker, WorkerStatus};
 use cairn_model::table::{Read, Table};
-use cairn_node::state_machine::open_state;
+use cairn_node::storage::state_machine::open_state;
 use cairn_raft::log::Log;
 use cairn_raft::tail::Retention;
 use cairn_state::machine::StateReader;

@@ -3,7 +3,7 @@
 //! recovery for consensus-based storage", 2018).
 
 use cairn_model::io::Disk;
-use cairn_node::state_machine::open_state;
+use cairn_node::storage::state_machine::open_state;
 use cairn_raft::log::{DAMAGED_LOG, Log};
 use cairn_simdisk::SimDisk;
 use cairn_state::format;

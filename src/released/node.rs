@@ -9,5 +9,5 @@ pub mod api {
 }
 
 pub mod machine {
-    pub use cairn_node::state_machine::{StateSnapshots, open_state};
+    pub use cairn_node::storage::state_machine::{StateSnapshots, open_state};
 }

@@ -25,7 +25,7 @@ const LAYERS: &[(&str, &[&[&str]])] = &[
     ("state", &[&["storage"], &["schema"], &["command"], &["wording"], &["error"], &["rows"], &["check"], &["apply"]]),
     ("worker", &[&["supervisor"]]),
     ("sdk", &[&["client"]]),
-    ("node", &[&["small_file"], &["certificate", "scrapers"], &["remote", "needed_blobs"], &["scrub"], &["api"]]),
+    ("node", &[&["storage"], &["worker"], &["api"]]),
 ];
 /// docs/internals/actors.md says what each owns.
 #[rustfmt::skip]

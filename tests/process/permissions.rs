@@ -108,7 +108,8 @@ fn routes() -> BTreeSet<(String, String)> {
             ["get", "post", "put", "patch", "delete"].into_iter().filter(|it| handlers.contains(&format!("{it}(")));
         routes.extend(verbs.map(|verb| (verb.to_uppercase(), pattern.clone())));
     }
-    let table = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/crates/node/src/api/rest/mod.rs")).unwrap();
+    let table =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/crates/node/src/api/http/rest/mod.rs")).unwrap();
     routes.extend(
         table
             .split('"')

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{Builder, JoinHandle};
 
 use cairn_node::SharedNode;
-use cairn_node::disk::NodeDisk;
+use cairn_node::storage::disk::NodeDisk;
 use cairn_sdk::error::{Context as _, Fault};
 use cairn_sdk::io::{BlockingLoop, Process, Spawn, TaskHandle};
 use futures_util::FutureExt as _;

@@ -121,7 +121,7 @@ impl NodeBuilder {
             standby: false,
             lease_reads: false,
             entry_reads: limits::READ_BYTES_MAX,
-            scrub_pause: crate::scrub::PAUSE,
+            scrub_pause: crate::storage::scrub::PAUSE,
             issuer: None,
             sealing_keys: None,
             threads: 1,
@@ -439,7 +439,7 @@ impl NodeBuilder {
         within("election timeout", &self.election_timeout, timeouts)?;
         within("connection threads", &self.threads, 0..=limits::CONNECTION_THREADS_MAX)?;
         within("number of voters", &self.voters_max, 1..=limits::MEMBERS_MAX)?;
-        crate::peers::check(&self.peers, self.voters_max)?;
+        crate::life::peers::check(&self.peers, self.voters_max)?;
         if self.standby && !self.peers.is_empty() {
             return Err(Fault::new("all peers vote: let a standby join instead"));
         }

@@ -8,48 +8,30 @@
 //! Listening and being ready are different states. [`NodeBuilder::start`] returns once the node listens.
 //! [`Node::wait_ready`] and the health service report readiness, which needs one quorum-confirmed read.
 //!
-//! A worker-only node has no state to recover; its lifecycle is in `worker_only.rs`.
+//! A worker-only node has no state to recover; its lifecycle is in `life/worker_only.rs`.
+//!
+//! | module | owns |
+//! |---|---|
+//! | `builder` | the settings of a node |
+//! | `life` | its identity, its start, joining, and resets and restores |
+//! | `leader` | the loops that run while it leads |
+//! | [`worker`] | its worker's way to the servers |
+//! | [`api`] | its services, by protocol |
+//! | [`storage`], [`backups`] | its files, and their scheduled backups |
 //!
 //! This crate is internal to Cairn, and its interface may change in any release. Programs use `cairn` or `cairn-sdk`.
 
 #[macro_use(limit, sometimes)]
 extern crate cairn_model;
 
-mod acme;
 pub mod api;
 pub mod backups;
-mod ballast;
 mod builder;
-mod certificate;
-mod controllers;
-mod deploys;
-#[doc(hidden)]
-pub mod disk;
-mod divergence;
-mod enrol;
-mod former;
-mod identity;
-mod join;
-pub mod needed_blobs;
-mod observe;
-mod peers;
-mod problems;
-mod relay;
-pub mod remote;
-mod reset;
-mod restore;
-pub mod salvage;
-mod scrapers;
-mod scrub;
+mod leader;
+mod life;
 mod shared;
-mod small_file;
-mod space;
-mod start;
-pub mod state_machine;
-mod trials;
-pub mod watchdog;
-mod webhook;
-mod worker_only;
+pub mod storage;
+pub mod worker;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -80,15 +62,15 @@ use futures_util::stream::{self, BoxStream};
 use tokio::sync::oneshot;
 
 pub use self::builder::{NodeBuilder, Origin, Role};
-pub use self::certificate::AUTHORITIES_FILE;
-pub use self::enrol::{has_credential, known_servers};
-pub use self::identity::found;
-pub use self::reset::reset;
-pub use self::restore::{restore, restore_etcd, restore_with};
+pub use self::life::enrol::{has_credential, known_servers};
+pub use self::life::identity::found;
+pub use self::life::reset::reset;
+pub use self::life::restore::{restore, restore_etcd, restore_with};
 pub use self::shared::{Leadership, SharedNode};
+pub use self::worker::certificate::AUTHORITIES_FILE;
 use crate::api::Health;
-use crate::disk::NodeDisk;
-use crate::remote::Remote;
+use crate::storage::disk::NodeDisk;
+use crate::worker::remote::Remote;
 
 /// The handle that stops a running listener.
 struct Serving {
@@ -277,7 +259,7 @@ impl Node {
     pub async fn wait_ready(&self) {
         match &self.life {
             Life::Member { server, .. } => wait_confirmed(server).await,
-            Life::Worker(remote) => worker_only::wait_ready(remote).await,
+            Life::Worker(remote) => life::worker_only::wait_ready(remote).await,
         }
     }
 

@@ -12,7 +12,7 @@ use cairn_model::io::{Io, Launcher};
 use cairn_model::proto::v1::DebugFile;
 use cairn_node::Role;
 use cairn_node::api::Program;
-use cairn_node::api::dashboard::Pages;
+use cairn_node::api::http::dashboard::Pages;
 use cairn_node::{Node, NodeBuilder, Origin};
 use cairn_sys::text;
 use cairn_worker::{Offer, WorkerConfig};

@@ -8,8 +8,8 @@ use cairn_drivers::{DataDir, FreshDir};
 use cairn_model::error::Context as _;
 use cairn_model::limits::FILE_PIECE_BYTES;
 use cairn_model::proto::v1::File;
-use cairn_node::needed_blobs::Needed;
-use cairn_node::salvage::blobs_of_backup;
+use cairn_node::storage::needed_blobs::Needed;
+use cairn_node::storage::salvage::blobs_of_backup;
 use cairn_sdk::client::{Client, ClientError};
 
 use super::file::{BackupFile, Encryption};

@@ -9,7 +9,7 @@ use cairn_drivers::storage::{bundle, user_files};
 use cairn_model::error::{Context as _, Fault};
 use cairn_model::io::Disk;
 use cairn_model::limits::FILE_PIECE_BYTES;
-use cairn_node::salvage::{self, Unusable};
+use cairn_node::storage::salvage::{self, Unusable};
 use cairn_state::check::Report;
 use cairn_state::progress::Position;
 use clap::Args;

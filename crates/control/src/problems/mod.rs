@@ -1,6 +1,6 @@
 //! The list of what is wrong, which the dashboard, the alerts, `cairn top` and `cairn cluster status --check` share.
 //!
-//! The rules are pure functions of the state and of what nodes have answered. `api::survey` gathers those.
+//! The rules are pure functions of the state and of what nodes have answered. `api::problem_survey` gathers those.
 
 pub mod applications;
 mod backups;

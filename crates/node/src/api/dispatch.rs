@@ -22,11 +22,12 @@ use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 
 use super::answer::{Answer, PREFIX_BYTES};
+use super::authorization;
 use super::etcd::range_stream::range_stream;
 use super::etcd::{WatchService, kv};
+use super::grpc::store;
 use super::observe::{CallSpan, Observed};
 use super::revocation::Guard;
-use super::{admission, store};
 
 /// A call that was admitted.
 pub(super) struct Call {
@@ -67,7 +68,7 @@ pub(super) fn handler(server: Arc<Server>, events_max: usize, routed: Handler) -
                 let routed = routed.clone();
                 admitted(server, request, |server, caller, mut parts, body| async move {
                     let guard = Guard::new(server, &caller, parts.uri.path());
-                    let is_etcds = admission::is_etcds(parts.uri.path());
+                    let is_etcds = authorization::is_etcds(parts.uri.path());
                     parts.extensions.insert(caller);
                     let response = match guard {
                         Some(guard) => routed(Request::from_parts(parts, guard.clone().wrap(body)))
@@ -75,7 +76,7 @@ pub(super) fn handler(server: Arc<Server>, events_max: usize, routed: Handler) -
                             .map(|body| guard.wrap(body)),
                         None => routed(Request::from_parts(parts, body)).await,
                     };
-                    if is_etcds { admission::too_long(response) } else { response }
+                    if is_etcds { authorization::too_long(response) } else { response }
                 })
             }
         }
@@ -91,7 +92,7 @@ fn admitted<F: Future<Output = Response<Body>> + Send>(
     let (mut parts, body) = request.into_parts();
     let observed = Observed::begin(&server, &mut parts);
     Box::pin(async move {
-        let response = match admission::admit(&server, &parts).await {
+        let response = match authorization::admit(&server, &parts).await {
             Ok(caller) => answer(server, caller, parts, body).await,
             Err(status) => Box::pin(refused(&*server.io.clock, &parts.headers, body, status)).await,
         };
@@ -122,7 +123,7 @@ impl Call {
 
     /// Reads the request message of an etcd call.
     pub(super) fn etcd_message<T: Wire>(&mut self) -> impl Future<Output = Result<T, Status>> {
-        read(self.uri.path(), &mut self.body, COMMAND_BYTES_MAX, admission::larger_than_max)
+        read(self.uri.path(), &mut self.body, COMMAND_BYTES_MAX, authorization::larger_than_max)
     }
 
     /// Reads the request message of a Cairn call.
@@ -179,7 +180,7 @@ mod tests {
     fn message(bytes: &'static [u8], piece: usize) -> Result<Bytes, Code> {
         let frames = bytes.chunks(piece).map(|piece| Ok::<_, Status>(Frame::data(Bytes::from_static(piece))));
         let mut body = Body::new(StreamBody::new(stream::iter(frames)));
-        let request = read::<RangeRequest>("", &mut body, 8, admission::larger_than_max).now_or_never().unwrap();
+        let request = read::<RangeRequest>("", &mut body, 8, authorization::larger_than_max).now_or_never().unwrap();
         request.map(|request| request.key).map_err(|status| status.code())
     }
 

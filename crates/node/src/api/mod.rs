@@ -1,67 +1,31 @@
-//! The services: decode, check, call, encode.
+//! The services: decode, check, call, encode. Each protocol has a folder, and the other files serve all of them.
 //!
-//! | file | serves |
+//! | module | serves |
 //! |---|---|
+//! | `grpc` | our own clients, members and workers |
+//! | [`etcd`] | etcd's clients |
+//! | [`http`] | the API below `/v1`, the dashboard, metrics and probes |
+//! | `ingress` | Restate's clients, which call handlers |
 //! | `dispatch`, `answer` | routing of calls to their handlers; large response bodies |
-//! | `admission` | authentication and authorization of every call |
-//! | `expansion` | the bound on the memory of a decoded request |
-//! | `revocation` | ending the streams of a caller that loses access |
+//! | `authorization`, `revocation` | the permission for every call; ending the streams of a caller that loses it |
 //! | `origin` | which web pages may call |
-//! | `store` | commands and queries of our own clients, and those that followers forward |
-//! | `cluster` | status, and changes of members |
-//! | `founding` | the question of a peer whether this server has a cluster |
-//! | `assignments` | the stream that tells a worker-only node what it is to run |
-//! | `output` | task output, from the worker that stores it |
-//! | `meters` | the CPU time and memory of workers and attempts |
-//! | `reach` | permission, audit record and route of a call that reaches into an attempt or a volume |
-//! | `blobs`, `volumes` | images and kernels; the disks of VMs, for moves and exports |
-//! | `worker_only` | the services of a worker-only node |
-//! | `peer` | Raft's messages and snapshots |
-//! | `rest`, `call` | the HTTP API of jobs, tasks, workers and volumes; what it shares with that of runs |
-//! | `workflow` | workflow hosts, and runs over plain HTTP |
-//! | `ingress`, `deployments` | calls of handlers over plain HTTP; the registration of deployments |
-//! | `actors`, `tuples` | actors, applications and their nodes from outside; the tuple space |
-//! | `health`, `metrics`, `probe` | gRPC health, Prometheus, and plain HTTP for load balancers |
-//! | `observe` | metrics and spans of all calls |
-//! | `dashboard`, `operator` | the files of the dashboard; what it and `cairn debug` ask |
-//! | `survey` | the list of problems, for those and for `metrics` |
-//! | `etcd` | etcd's clients |
+//! | `expansion` | the bound on the memory of a decoded request |
+//! | `observe`, `run_spans` | metrics and spans of all calls; the spans of runs and steps |
+//! | `problem_survey` | the list of problems |
 
-pub(crate) mod actors;
-mod admission;
 mod answer;
-mod assignments;
-pub(crate) mod backups;
-pub(crate) mod blobs;
-mod call;
-mod cluster;
-pub mod dashboard;
-mod deployments;
+mod authorization;
 mod dispatch;
-mod enrolment;
 pub mod etcd;
-mod exec;
 mod expansion;
-pub(crate) mod founding;
-mod health;
+pub(crate) mod grpc;
+pub mod http;
 pub(crate) mod ingress;
-mod meters;
-mod metrics;
 mod observe;
-pub(crate) mod operator;
 mod origin;
-mod output;
-mod peer;
-mod probe;
-mod reach;
-pub(crate) mod rest;
+pub(crate) mod problem_survey;
 mod revocation;
-mod store;
-pub(crate) mod survey;
-mod tuples;
-mod volumes;
-mod worker_only;
-mod workflow;
+mod run_spans;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -102,13 +66,18 @@ use cairn_server::Server;
 use cairn_worker::transfer::open_store;
 use tonic::service::Routes;
 
-pub use self::cluster::ClusterService;
-pub(crate) use self::cluster::round_trip;
 #[doc(hidden)]
 pub use self::etcd::gateway;
-use self::founding::FoundingService;
-pub use self::health::{Health, HealthService};
-pub use self::worker_only::WorkerService;
+pub use self::grpc::cluster::ClusterService;
+pub(crate) use self::grpc::cluster::round_trip;
+use self::grpc::founding::FoundingService;
+pub use self::grpc::health::{Health, HealthService};
+pub use self::grpc::worker_only::WorkerService;
+use self::grpc::{
+    actors, assignments, blobs, deployments, enrolment, exec, meters, operator, output, peer, tuples, volumes,
+    workflow_hosts,
+};
+use self::http::{dashboard, metrics, probe, rest};
 
 /// A slot under a concurrency limit, released on drop.
 pub struct Entered(Arc<AtomicUsize>);
@@ -149,11 +118,11 @@ pub(crate) fn handler(
     events_max: usize,
     program: Program,
     founding: FoundingService,
-) -> (Handler, Arc<survey::Surveyor>) {
+) -> (Handler, Arc<problem_survey::Surveyor>) {
     let peer =
         PeerServer::new(peer::PeerService(node.clone(), Repeats::new())).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let actors = actors::ActorsService::new(node.clone());
-    let surveyor = survey::Surveyor::new(node.clone(), actors.clone());
+    let surveyor = problem_survey::Surveyor::new(node.clone(), actors.clone());
     let lock = etcd::LockService::new(node.clone());
     let services = Routes::new(HealthServer::new(health.service()))
         .add_service(peer)
@@ -189,7 +158,7 @@ pub(crate) fn handler(
             Some(node.io.clone()),
             Some(node.clone()),
         )))
-        .add_service(RunsServer::new(workflow::hosts::RunsService::new(node.clone())))
+        .add_service(RunsServer::new(workflow_hosts::RunsService::new(node.clone())))
         .add_service(EnrolmentServer::new(enrolment::EnrolmentService(node.clone())))
         .add_service(DeploymentsServer::new(deployments::DeploymentsService(node.clone())))
         .add_service(ActorsServer::new(actors.clone()))
@@ -202,8 +171,7 @@ pub(crate) fn handler(
         .prepare();
     let plain = metrics::route(node.clone(), surveyor.clone())
         .merge(rest::routes(node, &surveyor))
-        .merge(probe::routes(node.clone(), health))
-        .merge(workflow::http::routes(node.clone()));
+        .merge(probe::routes(node.clone(), health));
     let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);
     let calls = dispatch::handler(node.clone(), events_max, handler_of(routes.into()));
     let services = routes_of(calls.clone()).into_axum_router();
@@ -250,5 +218,5 @@ pub(crate) fn worker_routes_on(
         .prepare();
     let plain = metrics::plain_route(metrics.clone(), io).merge(probe::worker_routes(worker.remote.clone(), health));
     let routes = services.into_axum_router().fallback(probe::nowhere).merge(plain);
-    Routes::from(routes.layer(from_fn_with_state(worker.clone(), admission::admit_members)))
+    Routes::from(routes.layer(from_fn_with_state(worker.clone(), authorization::admit_members)))
 }

@@ -12,7 +12,7 @@ use http::Response;
 use http::request::Parts;
 use tonic::{Code, Status};
 
-use super::admission;
+use super::authorization;
 
 /// A call under way. It is recorded when this is dropped: as cancelled, if it got no answer.
 pub(super) struct Observed {
@@ -28,7 +28,7 @@ impl Observed {
     /// request.
     pub(super) fn begin(server: &Arc<Server>, parts: &mut Parts) -> Option<Self> {
         let method = server.metrics.calls.method(parts.uri.path())?;
-        let tracer = server.metrics.tracer.get().filter(|_| admission::is_of_client(parts));
+        let tracer = server.metrics.tracer.get().filter(|_| authorization::is_of_client(parts));
         let span = tracer.map(|tracer| {
             let context =
                 tracer.begin(parts.headers.get(spans::HEADER).and_then(|value| Context::parse(value.to_str().ok()?)));

@@ -6,7 +6,8 @@ use cairn_model::error::Fault;
 use cairn_model::io::restic::Snapshot;
 use cairn_worker::repository::Listing;
 
-use super::gaps::{self, Gap};
+use super::gaps;
+use super::gaps::Gap;
 use super::repository::TAG;
 
 /// What the operator has asked for. Without any of these, it is the newest backup.

@@ -14,7 +14,7 @@ use cairn_worker::repository::{Opening, Session};
 use redb::StorageBackend as _;
 
 use super::with_status;
-use crate::api::backups::MAINTAIN_COMMAND;
+use crate::api::grpc::backups::MAINTAIN_COMMAND;
 
 const FILE: &str = "backup.repository";
 /// A file with a full catalog has a fifth of this.
@@ -135,5 +135,5 @@ fn read(disk: &dyn Disk) -> io::Result<Option<Repository>> {
 }
 
 fn write(disk: &dyn Disk, row: &Repository) -> io::Result<()> {
-    crate::small_file::replace(disk, FILE, &serde_json::to_vec_pretty(row)?)
+    crate::storage::small_file::replace(disk, FILE, &serde_json::to_vec_pretty(row)?)
 }

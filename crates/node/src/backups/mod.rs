@@ -30,7 +30,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 
-use crate::api::backups::lock;
+use crate::api::grpc::backups::lock;
 use crate::{Life, Node};
 
 /// The end of a file's name.

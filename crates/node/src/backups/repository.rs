@@ -16,7 +16,7 @@ use cairn_worker::repository::Session;
 use super::known::Known;
 pub use super::upkeep::Upkeep;
 use super::{Archive, Schedule, gaps, with_status};
-use crate::api::backups::MAINTAIN_COMMAND;
+use crate::api::grpc::backups::MAINTAIN_COMMAND;
 
 /// The tag of all backups of servers.
 pub const TAG: &str = "cairn-cluster";

@@ -13,10 +13,10 @@ use cairn_model::time::WallTime;
 use cairn_worker::repository::Session;
 use cairn_worker::repository::maintenance::Check;
 
-use super::gaps::{self, Gap};
+use super::gaps::Gap;
 use super::repository::{INCOMPLETE, Listener, Shared, Storage, TAG};
-use super::{expired, with_status};
-use crate::api::backups::MAINTAIN_COMMAND;
+use super::{expired, gaps, with_status};
+use crate::api::grpc::backups::MAINTAIN_COMMAND;
 
 /// How often it looks for a request.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -47,7 +47,7 @@ pub use super::json::{Objects, of_json, to_json};
 use super::json::{write_encoded, write_json};
 use super::watch::{Batches, Unsent};
 use crate::api::answer::{Answer, Large, PREFIX_BYTES};
-use crate::api::{admission, origin};
+use crate::api::{authorization, origin};
 
 /// Maps each HTTP path to its gRPC method.
 const METHODS: [(&str, &str); 51] = [
@@ -239,7 +239,7 @@ impl Gateway {
             call.extensions_mut().insert(name.clone());
         }
         let clock = &self.server.io.clock;
-        if let Err(status) = admission::check(&self.server, method.call, &call).await {
+        if let Err(status) = authorization::check(&self.server, method.call, &call).await {
             hear_out(&**clock, body).await;
             return Err(status);
         }

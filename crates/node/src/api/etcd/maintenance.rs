@@ -31,7 +31,7 @@ use futures_util::stream::{self, BoxStream};
 use tonic::{Code, Request, Response, Status};
 
 use super::{answer, enter, header, only, rejected, unread};
-use crate::api::probe::{ETCD_MINOR, ETCD_VERSION};
+use crate::api::http::probe::{ETCD_MINOR, ETCD_VERSION};
 use crate::api::{ClusterService, Entered};
 
 /// Interval between keep-alive messages to a backup's client while the state is copied.

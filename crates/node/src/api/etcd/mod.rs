@@ -39,7 +39,7 @@ pub use self::lock::LockService;
 pub use self::maintenance::MaintenanceService;
 pub use self::members::MembersService;
 pub use self::watch::WatchService;
-use crate::api::Entered;
+use super::Entered;
 
 /// A response type with an etcd response header.
 pub trait Headed {

@@ -21,7 +21,8 @@ use tonic::body::Body;
 
 use super::route::Refusal;
 use super::{Answer, Ingress, Port, catalog, document, parsed, refused, respond, unserved};
-use crate::api::{admission, deployments};
+use crate::api::authorization;
+use crate::api::grpc::deployments;
 
 /// The release of Restate whose answers these follow. Its command line warns of an old server.
 const LIKE: &str = "1.8.1";
@@ -66,7 +67,7 @@ impl Ingress {
         if path == ["health"] {
             return self.health().await;
         }
-        let caller = admission::caller_of(&self.server, parts, "/v1/runs").await.map_err(unserved)?;
+        let caller = authorization::caller_of(&self.server, parts, "/v1/runs").await.map_err(unserved)?;
         let found = match (parts.method.as_str(), path) {
             ("POST", ["deployments"]) => return self.deploy(parts, &self.read(body).await?.0).await,
             ("PATCH", ["invocations", id, verb]) => return self.manage(&caller, parts, id, verb).await,
@@ -167,7 +168,7 @@ impl Ingress {
 
     pub(super) async fn deploy(&self, parts: &Parts, body: &[u8]) -> Answer {
         let (server, deadline) = (&self.server, self.server.deadline_in(None));
-        let caller = admission::caller_of(server, parts, "/cairn.v1.Deployments/Add").await;
+        let caller = authorization::caller_of(server, parts, "/cairn.v1.Deployments/Add").await;
         let caller =
             caller.map_err(|status| (unserved(status).0, "adding a deployment needs the role root".to_owned()))?;
         let it: Registration = parsed(body)?;

@@ -43,7 +43,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use self::route::{Refusal, Route, Wanted};
-use super::{Entered, admission};
+use super::{Entered, authorization};
 
 /// How long a request waits for a cluster without a leader.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -189,7 +189,7 @@ impl Ingress {
         if path == ["restate", "health"] {
             return Box::pin(self.health()).await;
         }
-        let caller = admission::caller_of(server, parts, "/v1/runs").await.map_err(unserved)?;
+        let caller = authorization::caller_of(server, parts, "/v1/runs").await.map_err(unserved)?;
         let service = self.service(path.first().filter(|name| *name != "restate")).await?;
         match route::parse(&parts.method, &path, service.as_ref().map(|it| it.kind() != ServiceKind::Service))? {
             Route::Health => Box::pin(self.health()).await,
@@ -228,7 +228,7 @@ impl Ingress {
             return Err((503, "this member knows no leader".into()));
         }
         // A member whose disk hangs still knows its leader, and completes no call.
-        match self.server.read_barrier(self.server.io.clock.now() + super::probe::PATIENCE).await {
+        match self.server.read_barrier(self.server.io.clock.now() + super::http::probe::PATIENCE).await {
             Ok(_) => Ok(document(200, &json!({}))),
             Err(_) => Err((503, "this member is not up to date".into())),
         }
