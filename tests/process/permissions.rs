@@ -103,7 +103,6 @@ fn routes() -> BTreeSet<(String, String)> {
     for (path, handlers) in all.split(".route(").skip(1).filter_map(|rest| rest.lines().next()?.split_once(", ")) {
         // The gateway's routes are in its tables.
         let Some(pattern) = (if path.contains('"') { Some(literal(path)) } else { constant(path) }) else { continue };
-        let pattern = pattern.replace("{RUN}", &constant("RUN").unwrap());
         let verbs =
             ["get", "post", "put", "patch", "delete"].into_iter().filter(|it| handlers.contains(&format!("{it}(")));
         routes.extend(verbs.map(|verb| (verb.to_uppercase(), pattern.clone())));

@@ -165,6 +165,12 @@ fn every_verb_has_a_route() {
     assert_eq!(get("runs/orders/bad/result").0, 409);
     assert_eq!(ids(&get("runs?state=stuck").1["runs"]), ["bad"]);
     assert!(http_get(&member.address, "/metrics", "").contains(r#"cairn_workflow_runs_stuck{workflow="orders"} 1"#));
+    for (query, why) in
+        [("force=x", r#"force="x" is not true or false"#), ("x=1", r#"this route has no parameter "x""#)]
+    {
+        let (status, answer) = ask(&member, &format!("POST /v1/runs/orders/bad/cancel?{query}"), "", "");
+        assert_eq!((status, &answer["error"]), (400, &why.into()));
+    }
     assert_eq!(ask(&member, "DELETE /v1/runs/orders/bad", "", "").0, 409);
     assert_eq!(post("bad/cancel?froce=true", "", "").0, 400);
     assert_eq!(post("bad/retry", "", "").0, 200);

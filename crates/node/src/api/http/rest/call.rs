@@ -1,7 +1,6 @@
-//! One HTTP request below `/v1`: who makes it, its parameters, its way to the state, and its answer as JSON.
+//! One HTTP request below `/v1`: who makes it, its way to the state, and its answer as JSON.
 
 use std::collections::BTreeMap;
-use std::str::FromStr;
 use std::sync::Arc;
 
 use axum::body::Bytes;
@@ -85,8 +84,6 @@ pub(crate) struct Call {
     headers: HeaderMap,
     /// The decoded segments of the path, by their names in the route.
     path: BTreeMap<String, String>,
-    /// The query's parameters that have not been read.
-    query: BTreeMap<String, String>,
     pub(crate) body: Bytes,
 }
 
@@ -115,9 +112,8 @@ impl FromRequest<Arc<Server>> for Call {
 impl Call {
     pub(crate) async fn without_body(mut parts: http::request::Parts, server: &Arc<Server>) -> Result<Self, Refusal> {
         let path = Path::from_request_parts(&mut parts, server).await.map_err(|error| invalid(error.body_text()))?.0;
-        let query = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes()).into_owned().collect();
         let caller = parts.extensions.remove().unwrap_or_default();
-        Ok(Self { server: server.clone(), caller, headers: parts.headers, path, query, body: Bytes::new() })
+        Ok(Self { server: server.clone(), caller, headers: parts.headers, path, body: Bytes::new() })
     }
 
     /// A segment of the path; empty if the route has none of that name.
@@ -128,17 +124,6 @@ impl Call {
     pub(crate) fn header(&self, name: &str) -> Result<Option<&str>, Refusal> {
         let value = self.headers.get(name).map(|value| value.to_str()).transpose();
         value.map_err(|_| invalid(format!("the header {name} is not ASCII")))
-    }
-
-    /// Takes a parameter of the query. `what` describes its type.
-    pub(crate) fn parameter<T: FromStr>(&mut self, name: &str, what: &str) -> Result<Option<T>, Refusal> {
-        let parse = |text: String| text.parse().map_err(|_| invalid(format!("{name}={text:?} is not {what}")));
-        self.query.remove(name).map(parse).transpose()
-    }
-
-    /// Refuses a parameter that was not taken: it may be a mistyped one.
-    pub(crate) fn no_more_parameters(&self) -> Result<(), Refusal> {
-        self.query.keys().next().map_or(Ok(()), |name| Err(invalid(format!("this route has no parameter {name:?}"))))
     }
 
     /// The body as a value. An empty one is `null`.

@@ -1,4 +1,4 @@
-//! The HTTP API of jobs, tasks, secrets, workers and volumes; docs/reference/http-api.md introduces it.
+//! The HTTP API of jobs, tasks, runs, secrets, workers and volumes; docs/reference/http-api.md introduces it.
 //!
 //! Each route is declared once, here. Its handler's types give its parameters and its answer in `/v1/openapi.json`, and
 //! the comments on their fields are the descriptions there.
@@ -57,6 +57,19 @@ fn table() -> Vec<Route> {
         Route::new("GET /v1/tasks/{task}", "getTask", "Show a task, and why it waits", tasks::get),
         Route::new("GET /v1/tasks/{task}/logs", "getTaskLogs", "Read its output", logs::of_task),
         Route::new("POST /v1/tasks/{task}/stop", "stopTask", "Stop a task", tasks::stop),
+        Route::of_runs("GET /v1/runs", "listRuns", "List the runs of all workflows", runs::list),
+        Route::of_runs("GET /v1/runs/{workflow}", "listRunsOfWorkflow", "List the runs of a workflow", runs::list),
+        Route::of_runs("PATCH /v1/runs/{workflow}", "configureWorkflow", "Change its limit or its retention", runs::configure).takes(Takes::Settings),
+        Route::of_runs("POST /v1/runs/{workflow}/{id}", "startRun", "Start a run with the body as its input", runs::start).takes(Takes::Value),
+        Route::of_runs("GET /v1/runs/{workflow}/{id}", "getRun", "Show a run", runs::status),
+        Route::of_runs("DELETE /v1/runs/{workflow}/{id}", "deleteRun", "Delete an ended run", runs::delete),
+        Route::of_runs("GET /v1/runs/{workflow}/{id}/result", "getRunResult", "Wait for its result", runs::result),
+        Route::of_runs("GET /v1/runs/{workflow}/{id}/history", "getRunHistory", "Read its journal", runs::journal),
+        Route::of_runs("POST /v1/runs/{workflow}/{id}/signal/{name}", "signalRun", "Send the body as a signal", runs::signal).takes(Takes::Value),
+        Route::of_runs("POST /v1/runs/{workflow}/{id}/cancel", "cancelRun", "Cancel a run", runs::cancel),
+        Route::of_runs("POST /v1/runs/{workflow}/{id}/pause", "pauseRun", "Pause a run", runs::pause),
+        Route::of_runs("POST /v1/runs/{workflow}/{id}/retry", "retryRun", "Resume a stuck or paused run", runs::retry),
+        Route::of_runs("POST /v1/runs/{workflow}/{id}/reset", "resetRun", "Run it again from a step", runs::reset),
         Route::new("GET /v1/secrets", "listSecrets", "List secrets, without their values", secrets::list),
         Route::new("PUT /v1/secrets/{secret}", "putSecret", "Set a secret to the body", secrets::put).takes(Takes::Bytes),
         Route::new("DELETE /v1/secrets/{secret}", "deleteSecret", "Delete a secret that no job uses", secrets::delete),
@@ -75,5 +88,5 @@ fn table() -> Vec<Route> {
 pub(crate) fn routes(server: &Arc<Server>, surveyor: &Arc<Surveyor>) -> Router {
     let router =
         table().into_iter().fold(Router::new(), |router, route| route.add_to(router, server.clone(), surveyor.clone()));
-    router.merge(runs::routes(server.clone())).method_not_allowed_fallback(super::rest::call::wrong_method)
+    router.merge(runs::older_routes(server.clone())).method_not_allowed_fallback(super::rest::call::wrong_method)
 }

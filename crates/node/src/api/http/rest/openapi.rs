@@ -63,6 +63,9 @@ fn operation(route: &Route, inputs: &mut SchemaGenerator, outputs: &mut SchemaGe
     if route.may_be_pending {
         responses["202"] = json!({ "description": "It goes on", "content": content((route.reply)(outputs).into()) });
     }
+    if route.may_create {
+        responses["201"] = json!({ "description": "Created", "content": content((route.reply)(outputs).into()) });
+    }
     responses["401"] = json!({ "description": "The token is missing or invalid" });
     let error = content(json!({ "$ref": format!("#{SCHEMAS}/Error") }));
     for (status, description) in ERRORS {
@@ -72,9 +75,11 @@ fn operation(route: &Route, inputs: &mut SchemaGenerator, outputs: &mut SchemaGe
         Takes::Nothing => return operation,
         Takes::Job => content(inputs.subschema_for::<Document>().into()),
         Takes::Task => content(inputs.subschema_for::<SpecFile>().into()),
+        Takes::Value => content(json!({})),
+        Takes::Settings => content(inputs.subschema_for::<super::runs::Settings>().into()),
         Takes::Bytes => json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } }),
     };
-    operation["requestBody"] = json!({ "required": true, "content": body });
+    operation["requestBody"] = json!({ "required": route.takes != Takes::Value, "content": body });
     operation
 }
 
@@ -95,7 +100,11 @@ fn parameters(route: &Route, inputs: &mut SchemaGenerator) -> Value {
         json!({ "name": name, "in": "header", "required": false, "description": text, "schema": schema })
     };
     let is_change = route.method != "GET" && !["planJob", "putBlob"].contains(&route.name);
-    let key = is_change.then(|| header("Idempotency-Key", "A repeat with this key has no second effect, for a day."));
+    let key = match route.name {
+        "signalRun" => Some(header("Idempotency-Key", "A repeat with this key sends no second signal to the run.")),
+        _ if !is_change || route.path.starts_with("/v1/runs") => None,
+        _ => Some(header("Idempotency-Key", "A repeat with this key has no second effect, for a day.")),
+    };
     let prefer = (is_change && route.may_be_pending)
         .then(|| header("Prefer", "With `respond-async`, the status is 202 until the deploy has a result."));
     segments

@@ -1,9 +1,12 @@
 //! A route: the decoding of its request, its handler, and the types that describe it.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
 use axum::body::Body;
+use axum::extract::FromRequest as _;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodFilter, on};
 use cairn_model::io::hear_out;
@@ -101,6 +104,8 @@ impl Request {
 pub(super) trait Reply {
     /// Whether its status can be 202.
     const MAY_BE_PENDING: bool = false;
+    /// Whether its status can be 201.
+    const MAY_CREATE: bool = false;
 
     fn respond(self) -> Response;
     fn schema(generator: &mut SchemaGenerator) -> Schema;
@@ -123,10 +128,20 @@ pub(super) enum Takes {
     Job,
     Task,
     Bytes,
+    /// Any JSON, as the input of a run is.
+    Value,
+    Settings,
 }
 
 /// The text is the URL's query.
-type Handler = Arc<dyn Fn(Request, &str) -> Outcome<BoxFuture<'static, Answer>> + Send + Sync>;
+type Handle<T> = Arc<dyn Fn(T, &str) -> Outcome<BoxFuture<'static, Answer>> + Send + Sync>;
+
+#[derive(Clone)]
+enum Handler {
+    Request(Handle<Request>),
+    /// A route of runs refuses all web pages, reads its body at once, and has no receipts.
+    Run(Handle<Call>),
+}
 
 pub(super) struct Route {
     pub(super) method: &'static str,
@@ -137,6 +152,7 @@ pub(super) struct Route {
     pub(super) parameters: fn(&mut SchemaGenerator) -> Schema,
     pub(super) reply: fn(&mut SchemaGenerator) -> Schema,
     pub(super) may_be_pending: bool,
+    pub(super) may_create: bool,
     handler: Handler,
 }
 
@@ -152,13 +168,42 @@ impl Route {
         R: Reply,
         F: Future<Output = Outcome<R>> + Send + 'static,
     {
-        let (method, path) = call.split_once(' ').expect("a method and a path");
-        let handler: Handler = Arc::new(move |request, query| {
-            let pairs = serde_urlencoded::Deserializer::new(form_urlencoded::parse(query.as_bytes()));
-            let parameters = serde_path_to_error::deserialize(pairs)
-                .map_err(|error| invalid(format!("the query ?{query} is invalid: {error}")))?;
+        let handle: Handle<Request> = Arc::new(move |request, query| {
+            let parameters =
+                parameters(query).map_err(|error| invalid(format!("the query ?{query} is invalid: {error}")))?;
             Ok(handler(request, parameters).map(|reply| reply.map(R::respond).map_err(with_hint)).boxed())
         });
+        Self::with::<P, R>(call, name, summary, Handler::Request(handle))
+    }
+
+    pub(super) fn of_runs<P, R, F>(
+        call: &'static str,
+        name: &'static str,
+        summary: &'static str,
+        handler: impl Fn(Call, P) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        P: DeserializeOwned + JsonSchema,
+        R: Reply,
+        F: Future<Output = Outcome<R>> + Send + 'static,
+    {
+        let handle: Handle<Call> = Arc::new(move |call, query| {
+            // Of a repeated parameter, the last value counts.
+            let pairs = BTreeMap::from_iter(form_urlencoded::parse(query.as_bytes()));
+            let last = form_urlencoded::Serializer::new(String::new()).extend_pairs(&pairs).finish();
+            let parameters = parameters(&last).map_err(|error| invalid(explain::<P>(&pairs, error.path())))?;
+            Ok(handler(call, parameters).map(|reply| reply.map(R::respond)).boxed())
+        });
+        Self::with::<P, R>(call, name, summary, Handler::Run(handle))
+    }
+
+    fn with<P: JsonSchema, R: Reply>(
+        call: &'static str,
+        name: &'static str,
+        summary: &'static str,
+        handler: Handler,
+    ) -> Self {
+        let (method, path) = call.split_once(' ').expect("a method and a path");
         Self {
             method,
             path,
@@ -168,6 +213,7 @@ impl Route {
             parameters: P::json_schema,
             reply: R::schema,
             may_be_pending: R::MAY_BE_PENDING,
+            may_create: R::MAY_CREATE,
             handler,
         }
     }
@@ -181,6 +227,14 @@ impl Route {
         let filter =
             method.parse::<http::Method>().ok().and_then(|it| MethodFilter::try_from(it).ok()).expect("a method");
         let serve = move |request: axum::extract::Request| async move {
+            let handler = match handler {
+                Handler::Request(handler) => handler,
+                Handler::Run(handler) => {
+                    let query = request.uri().query().unwrap_or_default().to_owned();
+                    let answer = async { handler(Call::from_request(request, &server).await?, &query)?.await };
+                    return answer.await.into_response();
+                }
+            };
             let (parts, body) = request.into_parts();
             let body = Arc::new(Mutex::new(body));
             let answer = async {
@@ -201,6 +255,21 @@ impl Route {
         };
         router.route(path, on(filter, serve))
     }
+}
+
+fn parameters<P: DeserializeOwned>(query: &str) -> Result<P, serde_path_to_error::Error<serde_urlencoded::de::Error>> {
+    serde_path_to_error::deserialize(serde_urlencoded::Deserializer::new(form_urlencoded::parse(query.as_bytes())))
+}
+
+/// Why `P` does not take the parameter at `path`. Any text is a string, so only numbers and flags can be malformed.
+fn explain<P: JsonSchema>(pairs: &BTreeMap<Cow<'_, str>, Cow<'_, str>>, path: &serde_path_to_error::Path) -> String {
+    let name = path.to_string();
+    let schema = P::json_schema(&mut SchemaGenerator::default()).to_value();
+    let (Some(known), Some(value)) = (schema["properties"].get(&name), pairs.get(&*name)) else {
+        return format!("this route has no parameter {name:?}");
+    };
+    let what = if known["type"] == "boolean" { "true or false" } else { "a whole number in its range" };
+    format!("{name}={value:?} is not {what}")
 }
 
 /// The cluster's plain refusal names nothing, because etcd's clients compare its text.

@@ -1,5 +1,6 @@
-//! The HTTP routes of workflows; docs/reference/workflow-operations.md lists them.
+//! `/v1/runs`; docs/reference/workflow-operations.md lists them.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use axum::body::Bytes;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::get;
 use cairn_model::proto::v1::change_run::Change;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{
@@ -22,10 +23,12 @@ use cairn_model::spans::{self, Context};
 use cairn_sdk::workflow::{describe, history};
 use cairn_server::Server;
 use cairn_state::workflow;
-use serde::Deserialize;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::call::{Answer, Call, Refusal, answer, invalid, unexpected};
+use super::route::{Empty, Outcome, Reply};
 
 /// How long `…/result` waits by default, and at most, in seconds.
 const WAIT_SECONDS: u64 = 30;
@@ -35,22 +38,43 @@ const POLL: Duration = Duration::from_secs(2);
 /// A position beyond every journal.
 const NO_ENTRIES: u64 = u64::MAX - 1;
 
-/// The routes of a member that keeps the state.
-pub fn routes(node: Arc<Server>) -> Router {
-    const RUN: &str = "/v1/runs/{workflow}/{id}";
-    Router::new()
-        .route("/v1/workflows/{workflow}/{*id}", get(show).post(start))
-        .route("/v1/runs", get(list))
-        .route("/v1/runs/{workflow}", get(list).patch(configure))
-        .route(RUN, get(status).post(start_strictly).delete(delete))
-        .route(&format!("{RUN}/signal/{{name}}"), post(signal))
-        .route(&format!("{RUN}/cancel"), post(cancel))
-        .route(&format!("{RUN}/retry"), post(retry))
-        .route(&format!("{RUN}/pause"), post(pause))
-        .route(&format!("{RUN}/reset"), post(reset))
-        .route(&format!("{RUN}/result"), get(result))
-        .route(&format!("{RUN}/history"), get(journal))
-        .with_state(node)
+/// The first routes of workflows. They ignore parameters, and their ids may contain slashes, which OpenAPI cannot say.
+pub(super) fn older_routes(server: Arc<Server>) -> Router {
+    let start = async |call: Call| start(call, Empty {}).await.map(Reply::respond);
+    Router::new().route("/v1/workflows/{workflow}/{*id}", get(show).post(start)).with_state(server)
+}
+
+/// A document that the command line prints too. `T` describes its main fields.
+pub(super) struct Described<T>(Value, PhantomData<T>);
+
+fn described<T>(document: Value) -> Outcome<Described<T>> {
+    Ok(Described(document, PhantomData))
+}
+
+impl<T: JsonSchema> Reply for Described<T> {
+    fn respond(self) -> Response {
+        answer(StatusCode::OK, &self.0)
+    }
+
+    fn schema(generator: &mut SchemaGenerator) -> Schema {
+        generator.subschema_for::<T>()
+    }
+}
+
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "it describes `describe::run_json`")]
+pub(super) struct WorkflowRun {
+    workflow: String,
+    id: String,
+    version: u32,
+    state: String,
+    waits_for: String,
+    /// Its last error, if it is failing or stuck.
+    trouble: String,
+    cancelled: bool,
+    paused: bool,
+    started_at_ms: u64,
+    ended_at_ms: u64,
 }
 
 /// An answer with the run's name and these fields.
@@ -60,67 +84,119 @@ fn about(call: &Call, status: StatusCode, mut document: Value) -> Response {
     answer(status, &document)
 }
 
-/// Changes the run, if the request has no parameter left.
-async fn change(call: &Call, change: Change) -> Answer {
-    call.no_more_parameters()?;
-    let reply = call.change(change).await?;
-    Ok(about(call, StatusCode::OK, json!({ "started": reply.started, "changed": !reply.is_repeat })))
+#[derive(JsonSchema, Serialize)]
+pub(super) struct RunChanged {
+    /// Whether a signal has started the run.
+    started: bool,
+    /// False if the run was in that state already.
+    changed: bool,
+    workflow: String,
+    id: String,
 }
 
-async fn start(call: Call) -> Answer {
+async fn change(call: &Call, change: Change) -> Outcome<RunChanged> {
+    let ChangeRunReply { started, is_repeat, .. } = call.change(change).await?;
+    Ok(RunChanged { started, changed: !is_repeat, workflow: call.segment("workflow"), id: call.segment("id") })
+}
+
+#[derive(JsonSchema, Serialize)]
+struct RunStarted {
+    /// False if the run exists with the same input.
+    started: bool,
+    workflow: String,
+    id: String,
+}
+
+pub(super) struct Started(RunStarted);
+
+impl Reply for Started {
+    const MAY_CREATE: bool = true;
+
+    fn respond(self) -> Response {
+        answer(if self.0.started { StatusCode::CREATED } else { StatusCode::OK }, &json!(self.0))
+    }
+
+    fn schema(generator: &mut SchemaGenerator) -> Schema {
+        generator.subschema_for::<RunStarted>()
+    }
+}
+
+pub(super) async fn start(call: Call, _: Empty) -> Outcome<Started> {
     let started = call.change(Change::Start(StartRun { input: call.value() })).await?.started;
-    Ok(about(&call, if started { StatusCode::CREATED } else { StatusCode::OK }, json!({ "started": started })))
+    Ok(Started(RunStarted { started, workflow: call.segment("workflow"), id: call.segment("id") }))
 }
 
-async fn start_strictly(call: Call) -> Answer {
-    call.no_more_parameters()?;
-    start(call).await
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Signal {
+    /// If the run does not exist, start it with this JSON as its input.
+    start: Option<String>,
 }
 
-async fn signal(mut call: Call) -> Answer {
-    let start = call.parameter::<String>("start", "JSON")?.map(Into::into);
+pub(super) async fn signal(call: Call, Signal { start }: Signal) -> Outcome<RunChanged> {
     let idempotency_key = match call.header("idempotency-key")? {
         Some("") => return Err(invalid("the header Idempotency-Key is empty")),
         key => key.unwrap_or_default().into(),
     };
-    change(&call, Change::Signal(SignalRun { name: call.segment("name"), value: call.value(), start, idempotency_key }))
-        .await
+    let signal =
+        SignalRun { name: call.segment("name"), value: call.value(), start: start.map(Into::into), idempotency_key };
+    change(&call, Change::Signal(signal)).await
 }
 
-async fn cancel(mut call: Call) -> Answer {
-    let force = call.parameter("force", "true or false")?.unwrap_or(false);
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Cancel {
+    /// End the run at once, without its compensation.
+    #[serde(default)]
+    force: bool,
+}
+
+pub(super) async fn cancel(call: Call, Cancel { force }: Cancel) -> Outcome<RunChanged> {
     change(&call, Change::Cancel(CancelRun { force })).await
 }
 
-async fn retry(mut call: Call) -> Answer {
-    let to = call.parameter::<String>("deployment", "a deployment")?;
-    let deployment = to.map(|it| parse_deployment(&it)).transpose().map_err(invalid)?;
-    let version = call.parameter("to_version", "a version")?;
-    if deployment.is_none() && version.is_none() {
-        return change(&call, Change::Retry(RetryRun {})).await;
-    }
-    change(&call, Change::Resume(ResumeRun { deployment, version })).await
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Retry {
+    /// Move a deployment's call to this deployment.
+    deployment: Option<String>,
+    /// Move a run of a Rust workflow to this version.
+    to_version: Option<u32>,
 }
 
-async fn pause(call: Call) -> Answer {
+pub(super) async fn retry(call: Call, Retry { deployment, to_version }: Retry) -> Outcome<RunChanged> {
+    let deployment = deployment.map(|it| parse_deployment(&it)).transpose().map_err(invalid)?;
+    if deployment.is_none() && to_version.is_none() {
+        return change(&call, Change::Retry(RetryRun {})).await;
+    }
+    change(&call, Change::Resume(ResumeRun { deployment, version: to_version })).await
+}
+
+pub(super) async fn pause(call: Call, _: Empty) -> Outcome<RunChanged> {
     change(&call, Change::Pause(PauseRun {})).await
 }
 
-async fn reset(mut call: Call) -> Answer {
-    let to: String = call.parameter("to", "a step")?.unwrap_or_default();
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Reset {
+    /// The first step to run again.
+    #[serde(default)]
+    to: String,
+}
+
+pub(super) async fn reset(call: Call, Reset { to }: Reset) -> Outcome<RunChanged> {
     change(&call, Change::Reset(ResetRun::to(&to))).await
 }
 
-async fn delete(call: Call) -> Answer {
+pub(super) async fn delete(call: Call, _: Empty) -> Outcome<RunChanged> {
     change(&call, Change::Delete(DeleteRun {})).await
 }
 
-async fn status(call: Call) -> Answer {
-    call.no_more_parameters()?;
+pub(super) async fn status(call: Call, _: Empty) -> Outcome<Described<WorkflowRun>> {
     let found = call.get(NO_ENTRIES, 0).await?;
     let mut document = describe::run_json(&found.run.unwrap_or_default());
     document["host"] = json!(found.host);
-    Ok(answer(StatusCode::OK, &document))
+    described(document)
 }
 
 /// A run, and its last entry if it has ended.
@@ -145,9 +221,31 @@ async fn show(call: Call) -> Answer {
     Ok(about(&call, StatusCode::OK, json!({ "state": state_name(run.state()), "result": result, "error": error })))
 }
 
-async fn result(mut call: Call) -> Answer {
-    let seconds = call.parameter("wait", "a whole number of seconds")?.unwrap_or(WAIT_SECONDS);
-    call.no_more_parameters()?;
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct WaitForRun {
+    /// Seconds to wait for the run's end. Default: 30.
+    #[schemars(range(max = WAIT_SECONDS_MAX))]
+    wait: Option<u64>,
+}
+
+/// A run's result as it is, or else its state.
+pub(super) struct RunResult(Response);
+
+impl Reply for RunResult {
+    const MAY_BE_PENDING: bool = true;
+
+    fn respond(self) -> Response {
+        self.0
+    }
+
+    fn schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({ "description": "With the status 200, the run's result" })
+    }
+}
+
+pub(super) async fn result(call: Call, WaitForRun { wait }: WaitForRun) -> Outcome<RunResult> {
+    let seconds = wait.unwrap_or(WAIT_SECONDS);
     if seconds > WAIT_SECONDS_MAX {
         return Err(invalid(format!("wait={seconds}; at most {WAIT_SECONDS_MAX} seconds")));
     }
@@ -163,63 +261,104 @@ async fn result(mut call: Call) -> Answer {
             found => found?,
         };
         let document = |error: &str| json!({ "state": state_name(run.state()), "error": error });
-        return Ok(match (run.state(), end) {
+        return Ok(RunResult(match (run.state(), end) {
             (RunState::Succeeded, Some(end)) => ([(CONTENT_TYPE, "application/json")], end.value).into_response(),
             (_, Some(end)) => about(&call, StatusCode::UNPROCESSABLE_ENTITY, document(&end.error)),
             (RunState::Stuck, None) => about(&call, StatusCode::CONFLICT, document(&run.trouble)),
             (_, None) if clock.now() < until => continue,
             (_, None) => about(&call, StatusCode::ACCEPTED, document(&run.trouble)),
-        });
+        }));
     }
 }
 
-async fn journal(mut call: Call) -> Answer {
-    let from: u64 = call.parameter("from", "a position")?.unwrap_or(0);
-    call.no_more_parameters()?;
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Position {
+    /// `next` of the previous page.
+    #[serde(default)]
+    from: u64,
+}
+
+#[derive(JsonSchema, Serialize)]
+pub(super) struct Journal {
+    #[schemars(with = "Vec<serde_json::Map<String, Value>>")]
+    entries: Vec<Value>,
+    next: Option<u64>,
+}
+
+pub(super) async fn journal(call: Call, Position { from }: Position) -> Outcome<Journal> {
     let mut found = call.get(from, 0).await?;
     let run = found.run.unwrap_or_default();
     workflow::add_origin(&run, &mut found.entries);
     let next = Some(from + found.entries.len() as u64).filter(|next| *next < run.entries);
-    let entries: Vec<Value> = found.entries.iter().map(history::to_json).collect();
-    Ok(answer(StatusCode::OK, &json!({ "entries": entries, "next": next })))
+    Ok(Journal { entries: found.entries.iter().map(history::to_json).collect(), next })
 }
 
-async fn list(mut call: Call) -> Answer {
-    let state = call.parameter::<String>("state", "a state")?.map(|name| workflow::parse_state(&name));
-    let after = call.parameter::<String>("after", "a run")?.map(|text| match text.split_once('/') {
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RunFilter {
+    /// Only runs in this state.
+    state: Option<String>,
+    /// Only runs of this version.
+    version: Option<u32>,
+    /// Only runs that started at this time or later, in Unix milliseconds.
+    #[serde(default)]
+    since_ms: u64,
+    /// Only runs that started before this time.
+    #[serde(default)]
+    until_ms: u64,
+    /// `next` of the previous page, even if that page was empty.
+    after: Option<String>,
+}
+
+#[derive(JsonSchema, Serialize)]
+pub(super) struct Runs {
+    #[schemars(with = "Vec<WorkflowRun>")]
+    runs: Vec<Value>,
+    next: Option<String>,
+}
+
+pub(super) async fn list(call: Call, filter: RunFilter) -> Outcome<Runs> {
+    let RunFilter { state, version, since_ms, until_ms, after } = filter;
+    let state = state.map(|name| workflow::parse_state(&name)).transpose().map_err(invalid)?.unwrap_or_default().into();
+    let after = after.map(|text| match text.split_once('/') {
         Some((workflow, id)) => Ok(RunName { workflow: workflow.into(), id: id.into() }),
         None => Err(invalid(format!("after={text:?} is not WORKFLOW/ID"))),
     });
-    let asked = ListRuns {
-        workflow: call.segment("workflow"),
-        state: state.transpose().map_err(invalid)?.unwrap_or_default().into(),
-        after: after.transpose()?,
-        version: call.parameter("version", "a version")?,
-        since_ms: call.parameter("since_ms", "a time in Unix milliseconds")?.unwrap_or(0),
-        until_ms: call.parameter("until_ms", "a time in Unix milliseconds")?.unwrap_or(0),
-    };
-    call.no_more_parameters()?;
+    let asked =
+        ListRuns { workflow: call.segment("workflow"), state, after: after.transpose()?, version, since_ms, until_ms };
     let query_reply::Kind::ListRuns(page) = call.query(query_request::Kind::ListRuns(asked)).await? else {
         return Err(unexpected());
     };
-    let runs: Vec<Value> = page.runs.iter().map(describe::run_json).collect();
     let next = page.next.map(|next| format!("{}/{}", next.workflow, next.id));
-    Ok(answer(StatusCode::OK, &json!({ "runs": runs, "next": next })))
+    Ok(Runs { runs: page.runs.iter().map(describe::run_json).collect(), next })
 }
 
-async fn configure(call: Call) -> Answer {
-    #[derive(Deserialize)]
-    #[serde(deny_unknown_fields)]
-    struct Settings {
-        max_runs: Option<u64>,
-        retention_ms: Option<u64>,
-    }
-    call.no_more_parameters()?;
+/// 0 restores a default.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "WorkflowSettings")]
+pub(super) struct Settings {
+    max_runs: Option<u64>,
+    retention_ms: Option<u64>,
+}
+
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "it describes `describe::workflow_json`")]
+pub(super) struct Workflow {
+    workflow: String,
+    max_runs: u64,
+    retention_ms: u64,
+    under_way: u64,
+    queued: u64,
+}
+
+pub(super) async fn configure(call: Call, _: Empty) -> Outcome<Described<Workflow>> {
     let Settings { max_runs, retention_ms } =
         serde_json::from_slice(&call.body).map_err(|error| invalid(format!("the settings: {error}")))?;
     let configure = ConfigureWorkflow { workflow: call.segment("workflow"), max_runs, retention_ms };
     match call.execute(Kind::ConfigureWorkflow(configure)).await? {
-        reply::Kind::ConfigureWorkflow(row) => Ok(answer(StatusCode::OK, &describe::workflow_json(&row))),
+        reply::Kind::ConfigureWorkflow(row) => described(describe::workflow_json(&row)),
         _ => Err(unexpected()),
     }
 }
