@@ -12,7 +12,7 @@
 //! | [`oracle`] | what must be true, one property a file |
 //! | [`run`] | the life of a seed, from forming the cluster to the verdict; shrinking a plan that fails |
 //! | [`record`] | what a run leaves: its trace, histories, marks, diagrams |
-//! | [`model`] | the consensus core alone, on models of all else |
+//! | [`consensus`] | the consensus core alone, on models of all else |
 //! | `control` | the control plane alone, under the oracles of whole nodes |
 //! | [`search`] | which run to make next, given what the earlier ones have reached |
 //! | [`bugs`] | planted bugs, which the oracles must notice |
@@ -36,6 +36,10 @@ pub mod bugs;
 #[cfg(madsim)]
 pub mod cluster;
 #[cfg(madsim)]
+pub mod compat;
+#[cfg(madsim)]
+pub mod consensus;
+#[cfg(madsim)]
 mod control;
 #[cfg(madsim)]
 pub mod host;
@@ -44,15 +48,11 @@ pub mod kit;
 #[cfg(madsim)]
 pub mod load;
 #[cfg(madsim)]
-pub mod model;
-#[cfg(madsim)]
 pub mod oracle;
 #[cfg(madsim)]
 pub mod plan;
 #[cfg(madsim)]
 pub mod record;
-#[cfg(madsim)]
-pub mod released;
 #[cfg(madsim)]
 pub mod run;
 #[cfg(madsim)]

@@ -97,11 +97,11 @@
 pub mod actor;
 pub mod cli;
 pub mod client;
+mod compat;
 pub mod executor;
 pub mod node;
 pub mod os;
 pub mod release;
-mod released;
 pub mod testing;
 pub mod workflow;
 
@@ -110,12 +110,11 @@ pub use cairn_model::{error, ids, io, limits, proto, time};
 #[doc(inline)]
 pub use cairn_sdk::{machine, sometimes};
 
-pub use self::os::open;
 #[cfg(feature = "sim")]
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::released::sim;
+pub use self::compat::sim;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use self::released::{
+pub use self::compat::{
     control::{controller, scheduler},
     metrics,
     model::{batcher, entry, lane, mark},
@@ -125,3 +124,4 @@ pub use self::released::{
     server::{forward, invoker, pool, questions, server, shared, threads},
     state, worker,
 };
+pub use self::os::open;

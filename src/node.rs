@@ -36,4 +36,4 @@ pub use cairn_node::{
 };
 
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use crate::released::node::machine;
+pub use crate::compat::node::machine;

@@ -28,9 +28,9 @@ pub use cairn_sys::{
 };
 
 #[cfg(target_os = "linux")]
-pub use crate::released::drivers::shim;
+pub use crate::compat::drivers::shim;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
-pub use crate::released::{
+pub use crate::compat::{
     drivers::file,
     sys::{child, console, stderr, stdout},
 };

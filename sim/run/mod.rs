@@ -32,11 +32,11 @@ use self::shrink::Case;
 use crate::bugs::known;
 use crate::cluster::disturbances::{Scope, is_fair};
 use crate::cluster::{CLIENT_TIMEOUT, Cluster, wait};
+use crate::consensus;
 use crate::host::timer::{sleep, sleep_until, timeout};
 use crate::host::world::{self, Seed, World};
 use crate::load::Loads;
 use crate::load::keys::Notes;
-use crate::model;
 use crate::oracle::auto_compaction::AutoCompaction;
 use crate::oracle::digest::Digests;
 use crate::oracle::election::Elections;
@@ -77,7 +77,7 @@ pub struct Mode {
     pub without: Option<Class>,
     /// The [stored plan](crate::plan::aim) that runs in place of the seed's own.
     pub aim: Option<&'static str>,
-    /// The consensus core [alone](crate::model).
+    /// The consensus core [alone](crate::consensus).
     pub model: bool,
 }
 
@@ -85,7 +85,7 @@ impl Mode {
     /// Draws a seed's plan.
     pub fn plan(self, seed: Seed) -> Plan {
         let plan = Plan::draw(&seed.rng(), self.aim);
-        let plan = if self.model { model::plan(&seed.rng(), plan) } else { plan };
+        let plan = if self.model { consensus::plan(&seed.rng(), plan) } else { plan };
         self.without.into_iter().fold(plan, Plan::without)
     }
 }

@@ -12,14 +12,14 @@ use crate::host::world::{self, Seed};
 use crate::plan::Plan;
 use crate::plan::draws::Draws;
 use crate::record::reach::{self, Reach};
-use crate::{control, model};
+use crate::{consensus, control};
 
 /// How much of the product a run has. The less it has, the more runs fit into a second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Level {
-    /// The consensus core, on [models](crate::model) of all else.
+    /// The consensus core, on [models](crate::consensus) of all else.
     Core,
     /// The state, the controllers and the scheduler, without Raft.
     Control,
@@ -121,7 +121,7 @@ impl Script {
         match self {
             Self::Core(Case { plan, .. }) => {
                 for (_, fault) in &plan.faults {
-                    if !model::is_modelled(fault) || fault.places().iter().any(|node| *node >= plan.nodes) {
+                    if !consensus::is_modelled(fault) || fault.places().iter().any(|node| *node >= plan.nodes) {
                         return Err(format!("{fault:?} needs whole nodes, and the level is core"));
                     }
                 }
@@ -146,7 +146,7 @@ impl Script {
         let run = move || {
             mutant::switch_on(mode.mutant);
             reach::record(wants_reach, || match script {
-                Self::Core(case) => model::run(seed, case.plan, mode),
+                Self::Core(case) => consensus::run(seed, case.plan, mode),
                 Self::Control(plan) => control::run(&plan, mode),
                 Self::Nodes(script) => run_nodes(script, mode),
             })

@@ -25,7 +25,7 @@ fn no_glob_or_internal_module_is_exported() {
     let functions = free_functions();
     let mut count = 0;
     for (file, text) in sources(&root().join("src")) {
-        let is_list = file.starts_with(root().join("src/released"));
+        let is_list = file.starts_with(root().join("src/compat"));
         for path in exported_paths(&text) {
             count += 1;
             let is_own = !path.starts_with("cairn_") && !path.ends_with('*');

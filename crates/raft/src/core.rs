@@ -121,7 +121,7 @@ pub struct Core {
     /// Messages that wait until all writes up to a number are durable.
     held: VecDeque<(u64, Vec<Message>)>,
     /// Held messages that may be sent.
-    released: Vec<Message>,
+    sendable: Vec<Message>,
     /// Committed entries deferred until all writes up to a number are durable, and those released for apply.
     deferred: VecDeque<(u64, Vec<Entry>)>,
     appliable: Vec<Entry>,
@@ -243,7 +243,7 @@ impl Core {
             unpersisted: VecDeque::new(),
             newest: 0,
             held: VecDeque::new(),
-            released: Vec::new(),
+            sendable: Vec::new(),
             deferred: VecDeque::new(),
             appliable: Vec::new(),
             timeout_now: None,

@@ -867,11 +867,11 @@ const _: () = {
 
 /// Names that these bounds had in released versions.
 #[doc(hidden)]
-mod released {
+mod compat {
     pub use super::{
         BATCHER_CALLS_MAX as LANE_CALLS_MAX, BATCHER_ITEMS_MAX as LANE_ITEMS_MAX,
         BATCHER_WAITING_MAX as LANE_WAITING_MAX, QUERIES_WAITING_MAX as QUESTIONS_WAITING_MAX,
     };
 }
 #[doc(hidden)]
-pub use self::released::*;
+pub use self::compat::*;

@@ -200,7 +200,7 @@ pub(super) fn too_long<B: Default>(response: Response<B>) -> Response<B> {
     }
 }
 
-/// Admission on a worker-only node. It has no user table, so most calls are open only to members.
+/// Authorization on a worker-only node. It has no user table, so most calls are open only to members.
 pub(crate) async fn admit_members(State(worker): State<WorkerService>, request: Request, next: Next) -> Response {
     let (parts, body) = request.into_parts();
     let admitted = match need(parts.uri.path()) {
@@ -233,7 +233,7 @@ fn is_member(parts: &Parts) -> bool {
 /// Checks in advance that a gRPC call would be admitted. The call itself is checked again.
 ///
 /// # Errors
-/// The status with which admission would refuse the call.
+/// The status with which authorization would refuse the call.
 pub(crate) async fn check(server: &Server, path: &'static str, call: &tonic::Request<()>) -> Result<(), Status> {
     let (mut parts, ()) = axum::http::Request::new(()).into_parts();
     parts.uri = axum::http::Uri::from_static(path);

@@ -1,4 +1,4 @@
-//! Dispatches every call to a member: first admission, then the method's handler.
+//! Dispatches every call to a member: first authorization, then the method's handler.
 //!
 //! The unary calls of `KV` and `Store` are nearly all of a member's traffic. They are decoded here, bypassing the
 //! router and the generated servers' stream buffers, and their responses count against the memory budget. All other
@@ -83,7 +83,7 @@ pub(super) fn handler(server: Arc<Server>, events_max: usize, routed: Handler) -
     })
 }
 
-/// Runs `answer` if the request passes admission.
+/// Runs `answer` if the request passes authorization.
 fn admitted<F: Future<Output = Response<Body>> + Send>(
     server: Arc<Server>,
     request: Request<Body>,

@@ -20,7 +20,7 @@ impl Core {
     /// # Errors
     /// A committed entry is invalid: this member must stop.
     pub fn take_effects(&mut self) -> Result<Option<Effects>, Fault> {
-        let mut effects = Effects { send: std::mem::take(&mut self.released), ..Effects::default() };
+        let mut effects = Effects { send: std::mem::take(&mut self.sendable), ..Effects::default() };
         effects.fetch = self.raw.mut_store().take_fetches();
         effects.stage = self.stage.take();
         effects.take = self.raw.store().take_wants_snapshot() && self.taking.is_none() && !self.is_corrupt();
@@ -150,7 +150,7 @@ impl Core {
         let upto = self.unpersisted.front().map_or(self.newest, |next| next.number - 1);
         self.raw.on_persist_ready(upto);
         while self.held.front().is_some_and(|(after, _)| *after <= upto) {
-            self.released.extend(self.held.pop_front().into_iter().flat_map(|(_, messages)| messages));
+            self.sendable.extend(self.held.pop_front().into_iter().flat_map(|(_, messages)| messages));
         }
         while self.deferred.front().is_some_and(|(after, _)| *after <= upto) {
             self.appliable.extend(self.deferred.pop_front().into_iter().flat_map(|(_, entries)| entries));

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use cairn_sim::bugs::mutant::{self, Effort, Mutant};
 use cairn_sim::bugs::scenario::{self, Scenario};
-use cairn_sim::model;
+use cairn_sim::consensus;
 use cairn_sim::run::Mode;
 use cairn_sim::run::job::Job;
 use cairn_sim::run::script::{Level, Script};
@@ -23,7 +23,7 @@ pub fn mutants(names: &[String], effort: Effort, setting: Setting) -> i32 {
         return usage(&format!("there is no bug {unknown} in sim/bugs/mutants.toml"));
     }
     let is_wanted = |mutant: &&Mutant| match names.is_empty() {
-        true => level != Level::Core || mutant.is_in(&model::RUNS),
+        true => level != Level::Core || mutant.is_in(&[&consensus::RUNS[..], &consensus::CORE_PARTS].concat()),
         false => names.contains(&mutant.name),
     };
     let sound = child::Pool::new(Mode { mutant: None, ..mode });

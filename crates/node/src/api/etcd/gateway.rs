@@ -1,7 +1,7 @@
 //! etcd's JSON gateway over plain HTTP, for clients without gRPC such as Patroni, APISIX and curl.
 //!
 //! ```text
-//!   POST /v3/kv/range {"key": …} ──► a call of gRPC ──► the same services, behind the same admission
+//!   POST /v3/kv/range {"key": …} ──► a call of gRPC ──► the same services, behind the same authorization
 //!                        {"kvs": …} ◄── its answer
 //! ```
 //!

@@ -64,7 +64,7 @@ pub(crate) async fn examine(
     check_put(&put).map(|()| put).map_err(invalid)
 }
 
-/// Adds a deployment for a caller that admission has found to be root.
+/// Adds a deployment for a caller that authorization has found to be root.
 pub(crate) async fn add(
     server: &Server,
     (caller, deadline): (&Caller, Monotonic),

@@ -24,7 +24,7 @@ use crate::api::answer::Answer;
 use crate::api::dispatch::Call;
 use crate::api::run_spans;
 
-/// Turns an invalid-token reject into the `UNAUTHENTICATED` that admission on an up-to-date member returns, so that the
+/// Turns an invalid-token reject into the `UNAUTHENTICATED` that authorization on an up-to-date member returns, so that the
 /// client logs in again.
 fn check_token(caller: &Caller, rejection: &v1::Rejection) -> Result<(), Status> {
     match command::reject(rejection) {

@@ -1,5 +1,5 @@
 //! The ingress: calls of handlers over HTTP, by the routes that Restate's clients use. It has its own listener,
-//! because the names of services are at the root of its paths. The admin port is a third listener with the same admission.
+//! because the names of services are at the root of its paths. The admin port is a third listener with the same checks.
 //!
 //! | file | owns |
 //! |---|---|

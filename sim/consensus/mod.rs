@@ -46,14 +46,13 @@ use crate::record::trace::Trace;
 use crate::run::{LOAD_AFTER, LOAD_MIN, Mode, Report, Verdict};
 
 /// The source files that the model mostly covers.
-pub const RUNS: [&str; 7] = [
-    "crates/raft/src/core.rs",
+pub const RUNS: [&str; 3] = ["crates/raft/src/core.rs", "crates/raft/src/reads.rs", "crates/raft/src/tail.rs"];
+/// The parts of the first of those that it covers as well.
+pub const CORE_PARTS: [&str; 4] = [
     "crates/raft/src/core/loyalty.rs",
     "crates/raft/src/core/membership.rs",
     "crates/raft/src/core/proposals.rs",
     "crates/raft/src/core/ready.rs",
-    "crates/raft/src/reads.rs",
-    "crates/raft/src/tail.rs",
 ];
 
 /// The polling interval when waiting for a condition.

@@ -94,10 +94,10 @@ pub mod load {
         pub use cairn_sim::load::objects::Objects;
 
         pub mod script {
+            pub use cairn_sim::compat::objects::{Op, Script};
             pub use cairn_sim::load::objects::script::{
                 ATTEMPTS, BOX, FLOW, JAR, KEYS, LOG, Misdeed, OBJECTS, PLAIN, Target,
             };
-            pub use cairn_sim::released::objects::{Op, Script};
         }
     }
 
@@ -146,18 +146,18 @@ pub mod load {
     }
 
     pub mod workflows {
+        pub use cairn_sim::compat::workflows::start;
         pub use cairn_sim::load::workflows::{HELPER, INTRUDER, NAME, VAULT, Workflows};
-        pub use cairn_sim::released::workflows::start;
 
         pub mod program {
+            pub use cairn_sim::compat::workflows::{Op, draw, may_come};
             pub use cairn_sim::load::workflows::program::{Came, Features, Input};
-            pub use cairn_sim::released::workflows::{Op, draw, may_come};
         }
     }
 }
 
 pub mod model {
-    pub use cairn_sim::model::{RUNS, plan, run};
+    pub use cairn_sim::consensus::{RUNS, plan, run};
 }
 
 pub mod oracle {
@@ -304,8 +304,8 @@ pub mod oracle {
     }
 
     pub mod workflows {
+        pub use cairn_sim::compat::workflows::{Check, Started, is_poison};
         pub use cairn_sim::oracle::workflows::{Executing, HELPERS_MAX, Ledger, Life, SHARED_KEY, SUBMITTED_BY};
-        pub use cairn_sim::released::workflows::{Check, Started, is_poison};
     }
 }
 
