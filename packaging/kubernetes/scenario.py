@@ -4,14 +4,13 @@ import json
 import shutil
 import sys
 import time
-from collections.abc import Callable
 from signal import SIGKILL, SIGTERM
 
 from manifests import HERE, INIT, MEMBERS, Object
 from pods import RUN, Pod, prepare_node, publish, shell
+from waiting import until
 
 DEADLINE_SECONDS = 60
-POLL_SECONDS = 0.05
 
 
 def install() -> list[Pod]:
@@ -38,12 +37,12 @@ def lose_quorum(pods: list[Pod]) -> None:
     assert second.probe("liveness") == last.probe("liveness") == 200
     wait_for_ready([second, last])
     second.delete(SIGKILL)
-    wait("readiness to fail without a quorum", lambda: last.probe("readiness") == 503)
+    until("readiness to fail without a quorum", lambda: last.probe("readiness") == 503)
     assert last.probe("liveness") == 200
 
     last.delete(SIGKILL)
     pods[0] = member(0)
-    wait("startup to pass without a quorum", lambda: pods[0].probe("startup") == 200)
+    until("startup to pass without a quorum", lambda: pods[0].probe("startup") == 200)
     assert pods[0].probe("liveness") == 200
     pods[1:] = [member(1), member(2)]
 
@@ -83,20 +82,13 @@ def wait_for_voters(pods: list[Pod]) -> None:
         return not view["joint"] and roles == ["voter"] * len(pods)
 
     wait_for_ready(pods)
-    wait("all members to vote", lambda: all(all_vote(status(pod)) for pod in pods))
+    until("all members to vote", lambda: all(all_vote(status(pod)) for pod in pods))
 
 
 def wait_for_ready(pods: list[Pod]) -> None:
     for pod in pods:
         for kind in ("startup", "liveness", "readiness"):
-            wait(f"the {kind} probe of {pod.name}", lambda: pod.probe(kind) == 200)
-
-
-def wait(what: str, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, f"waited {DEADLINE_SECONDS} s for {what}"
-        time.sleep(POLL_SECONDS)
+            until(f"the {kind} probe of {pod.name}", lambda: pod.probe(kind) == 200)
 
 
 def main() -> None:

@@ -46,7 +46,7 @@ fn free<const N: usize>() -> [String; N] {
 
 /// An etcd server, killed when dropped.
 struct Etcd {
-    child: Child,
+    _process: running::Process,
     address: String,
 }
 
@@ -58,17 +58,16 @@ impl Etcd {
     fn with(dir: &Path, options: &[&str]) -> Self {
         let [address, peer] = free();
         let url = |address: &str| format!("http://{address}");
-        let child = Command::new(peer::program("etcd"))
+        let mut command = Command::new(peer::program("etcd"));
+        command
             .args(["--data-dir", dir.join("etcd").to_str().unwrap()])
             .args(["--listen-client-urls", &url(&address), "--advertise-client-urls", &url(&address)])
             .args(["--listen-peer-urls", &url(&peer), "--initial-advertise-peer-urls", &url(&peer)])
             .args(["--initial-cluster", &format!("default={}", url(&peer))])
             .args(options)
             .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let server = Self { child, address };
+            .stderr(Stdio::null());
+        let server = Self { _process: running::Process::start(&mut command), address };
         until("etcd serves", || etcdctl(&server.address, &["endpoint", "health"]).status.success());
         server
     }
@@ -81,13 +80,6 @@ fn both(dir: &Path) -> (Etcd, Running) {
 
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 /// Runs etcdctl to completion.

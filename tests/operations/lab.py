@@ -8,6 +8,8 @@ import threading
 import time
 from pathlib import Path
 
+import waiting
+
 REPOSITORY = Path(__file__).resolve().parents[2]
 LAB = Path(os.environ["LAB"])
 SERVERS = ["s1", "s2", "s3"]
@@ -33,11 +35,7 @@ def cairn(line, statuses=(0,)):
 
 
 def until(what, condition, seconds=180):
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
-        time.sleep(0.5)
-    return result
+    return waiting.until(what, condition, seconds, pause=0.5)
 
 
 def sections(page):

@@ -13,9 +13,10 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
 import urllib.request
 from pathlib import Path
+
+from waiting import until
 
 PROGRAM, CAIRN = sys.argv[1:]
 NODES = [1, 2, 3]
@@ -50,13 +51,6 @@ def buy(node):
                 return
             with contextlib.suppress(OSError):
                 sold[f"order/{order}"] = call(node, "PUT", f"/orders/{order}")
-
-
-def until(what, holds):
-    deadline = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < deadline, f"timed out until {what}"
-        is_over.wait(0.1)
 
 
 def await_sales(nodes):

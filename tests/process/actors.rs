@@ -11,34 +11,31 @@ use super::secured::Secured;
 use super::*;
 
 /// A running example.
-struct Program {
-    child: Child,
+pub(super) struct Program {
+    pub(super) child: Process,
     said: PathBuf,
 }
 
 impl Program {
+    /// Its output goes to the file `said`.
+    pub(super) fn spawn(said: PathBuf, command: &mut Command) -> Self {
+        Self { child: Process::start(command.stdout(fs::File::create(&said).unwrap())), said }
+    }
+
     /// Returns when it has printed its first line.
     fn start(said: PathBuf, command: &mut Command) -> Self {
-        let child = command.stdout(fs::File::create(&said).unwrap()).spawn().unwrap();
-        let program = Self { child, said };
+        let program = Self::spawn(said, command);
         until("the program is ready", || program.said().contains('\n'));
         program
     }
 
-    fn said(&self) -> String {
+    pub(super) fn said(&self) -> String {
         fs::read_to_string(&self.said).unwrap()
     }
 
     fn terminate(mut self) {
         assert!(Command::new("kill").arg(self.child.id().to_string()).status().unwrap().success());
         assert!(self.child.wait().unwrap().success());
-    }
-}
-
-impl Drop for Program {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

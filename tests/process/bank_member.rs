@@ -2,12 +2,12 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{ChildStdout, Command, Stdio};
 
-use super::running::{run, voters};
+use super::running::{Process, run, voters};
 
 pub struct Bank {
-    child: Child,
+    child: Process,
     output: BufReader<ChildStdout>,
     pub address: String,
 }
@@ -16,7 +16,7 @@ impl Bank {
     /// `others` is the list of peers, or for a released bank the member that it joins.
     pub fn start(mut command: Command, dir: &Path, listen: &str, others: Option<&str>) -> Self {
         command.arg(dir).arg(listen).args(others);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = Process::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let mut bank = Self { output: BufReader::new(child.stdout.take().unwrap()), child, address: String::new() };
         bank.address = bank.line().strip_prefix("listening on ").unwrap().into();
         bank
@@ -38,12 +38,5 @@ impl Bank {
 
     pub fn status(&self) -> serde_json::Value {
         serde_json::from_slice(&run(&["cluster", "status", "-o", "json", "--endpoints", &self.address]).stdout).unwrap()
-    }
-}
-
-impl Drop for Bank {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

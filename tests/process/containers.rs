@@ -45,7 +45,7 @@ impl Harbour {
         let mut registry = Command::new("docker-registry");
         let requests = fs::File::create(cluster.path("requests")).unwrap();
         let child = registry.args(["serve", &cluster.path("registry.yml")]).stdout(requests).stderr(Stdio::null());
-        let registry = Running { child: child.spawn().unwrap(), address };
+        let registry = Running { child: Process::start(child), address };
         until("the registry listens", || TcpStream::connect(&registry.address).is_ok());
         cluster.root().does("kv put /secrets/registry ann:sesame");
         Self { cluster, registry }
@@ -215,7 +215,7 @@ fn check_kills(harbour: &Harbour, root: &Holder, namespace: &str) {
     ]);
     command.env("CAIRN_ENDPOINTS", &harbour.cluster.server.address).env("CAIRN_TOKEN", CLUSTER_TOKEN);
     let mut caller =
-        Running { child: command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap(), address: String::new() };
+        Running { child: Process::start(command.stdin(Stdio::null()).stdout(Stdio::piped())), address: String::new() };
     caller.child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     caller.kill();
     until("the command dies with its caller", || processes(&format!("OTHER=exec{mark}")).is_empty());

@@ -66,7 +66,7 @@ fn an_instance_that_was_never_healthy_says_why() {
     fs::write(&file, format!("name = 's'\nrun = 'always'\ncommand = ['sleep', '1000']\n{health}")).unwrap();
     let mut put = super::node();
     put.args(["job", "--endpoints", &node.address, "run"]).arg(file).stdout(Stdio::null()).stderr(Stdio::null());
-    let _waiting = Running { child: put.spawn().unwrap(), address: String::new() };
+    let _waiting = Process::start(&mut put);
     until("the cause is shown", || {
         text(&cairn(&node, &["job", "status", "s"]).stdout).contains("sh: exit status: 3: no luck")
     });

@@ -59,9 +59,9 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 
-use running::{Running, node, run, text, three, until, voters};
+use running::{Process, Running, node, run, text, three, until, voters};
 use serde_json::Value;
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -489,19 +489,9 @@ fn two_of_three_go_on_after_all_have_gone_down_right_after_forming() {
         &addresses[1],
     ]);
     // Inherit stderr, to diagnose a failure in which the third node waits for this one.
-    let _second = Killed(second.stdout(Stdio::null()).stderr(Stdio::inherit()).spawn().unwrap());
+    let _second = Process::start(second.stdout(Stdio::null()).stderr(Stdio::inherit()));
     let third = start("n3", &addresses[2], &[]);
     assert!(third.kv(&["put", "a", "b"]).status.success());
-}
-
-/// A node that is killed when dropped, ready or not.
-struct Killed(Child);
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 #[test]

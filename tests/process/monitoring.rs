@@ -23,8 +23,7 @@ fn prometheus(dir: &std::path::Path, nodes: &[&Running]) -> Running {
     let address = format!("127.0.0.1:{}", crate::running::free_port());
     let mut command = Command::new("prometheus");
     command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=series", "--web.listen-address", &address]);
-    let running =
-        Running { child: command.current_dir(dir).stderr(Stdio::null()).spawn().expect("install prometheus"), address };
+    let running = Running { child: Process::start(command.current_dir(dir).stderr(Stdio::null())), address };
     until("Prometheus listens", || TcpStream::connect(&running.address).is_ok());
     running
 }

@@ -1,6 +1,7 @@
 //! Nodes as processes, for tests of the production binary.
 
 use std::io::{BufRead, BufReader, Read, Seek};
+use std::ops::{Deref, DerefMut};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -53,9 +54,39 @@ pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// A running node, killed when dropped.
+/// A process that is killed when dropped.
+pub struct Process(Child);
+
+impl Process {
+    pub fn start(command: &mut Command) -> Self {
+        Self(command.spawn().unwrap_or_else(|error| panic!("start {command:?}: {error}")))
+    }
+}
+
+impl Deref for Process {
+    type Target = Child;
+
+    fn deref(&self) -> &Child {
+        &self.0
+    }
+}
+
+impl DerefMut for Process {
+    fn deref_mut(&mut self) -> &mut Child {
+        &mut self.0
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A process that serves at an address, which mostly is a node.
 pub struct Running {
-    pub child: Child,
+    pub child: Process,
     pub address: String,
 }
 
@@ -79,7 +110,7 @@ impl Running {
 
     /// Like `spawn`, but leaves stderr as the caller set it. Returns the reason if the node does not become ready.
     pub fn spawn_saying(command: &mut Command) -> Result<Self, &'static str> {
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = Process::start(command.stdout(Stdio::piped()));
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let (sender, first) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
@@ -119,13 +150,6 @@ impl Running {
     pub fn status(&self) -> Value {
         let output = run(&["cluster", "--endpoints", &self.address, "-o", "json", "status"]);
         serde_json::from_slice(&output.stdout).unwrap_or(Value::Null)
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -1,33 +1,10 @@
 //! End-to-end workflow tests: `examples/orders.rs`, while hosts and leaders are killed.
 
-use std::path::PathBuf;
-
+use super::actors::Program;
 use super::*;
 
-/// A workflow host process that runs `examples/orders.rs`.
-struct Host {
-    child: Child,
-    said: PathBuf,
-}
-
-impl Host {
-    fn start(dir: &std::path::Path, name: &str, endpoints: &str) -> Self {
-        let said = dir.join(name);
-        let out = fs::File::create(&said).unwrap();
-        let child = example("orders").env("CAIRN_ENDPOINTS", endpoints).stdout(out).spawn().unwrap();
-        Self { child, said }
-    }
-
-    fn said(&self) -> String {
-        fs::read_to_string(&self.said).unwrap()
-    }
-}
-
-impl Drop for Host {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+fn start_host(dir: &std::path::Path, name: &str, endpoints: &str) -> Program {
+    Program::spawn(dir.join(name), example("orders").env("CAIRN_ENDPOINTS", endpoints))
 }
 
 #[test]
@@ -42,12 +19,12 @@ fn an_order_outlives_its_host_and_the_leader() {
     let shown = |args: &[&str]| -> Value { serde_json::from_slice(&workflow(args).stdout).unwrap_or_default() };
     let unknown = workflow(&["start", "orders", "1", r#"{"item":"tea"}"#]);
     assert!(text(&unknown.stderr).contains("no host has ever served it"), "{}", text(&unknown.stderr));
-    let first = Host::start(dir.path(), "first", &endpoints);
+    let first = start_host(dir.path(), "first", &endpoints);
     until("a host is there", || workflow(&["start", "orders", "1", r#"{"item":"tea"}"#]).status.success());
     until("the order waits", || shown(&["status", "orders/1"])["waits_for"] == r#"signal "approved""#);
     assert!(first.said().contains("charging for tea"), "{}", first.said());
 
-    let mut second = Host::start(dir.path(), "second", &endpoints);
+    let mut second = start_host(dir.path(), "second", &endpoints);
     drop(first);
     let leader = nodes[0].status()["leader"].as_u64().unwrap();
     let at = nodes.iter().position(|node| node.status()["answered_by"] == leader).unwrap();

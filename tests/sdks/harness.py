@@ -10,11 +10,12 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+
+import waiting
 
 HERE = Path(__file__).resolve().parent
 PATIENCE = 60
@@ -41,15 +42,7 @@ def run_each(tests, run, workers):
         return sum(pool.map(fails, tests))
 
 
-def until(what, condition):
-    """Polls until the condition gives a true value, and returns that."""
-    deadline = time.monotonic() + PATIENCE
-    while time.monotonic() < deadline:
-        with contextlib.suppress(ConnectionError):
-            if found := condition():
-                return found
-        time.sleep(0.02)
-    raise TimeoutError(f"not within {PATIENCE} s: {what}")
+until = functools.partial(waiting.until, seconds=PATIENCE, pause=0.02, ignoring=(ConnectionError,))
 
 
 @dataclass

@@ -80,7 +80,7 @@ impl Site {
     pub fn spawn(&self, program: &str, args: &[&str], log: &str) -> Running {
         let log = fs::File::create(self.dir.path().join(log)).unwrap();
         Running {
-            child: self.command(&released(program)).args(args).stdout(log).spawn().unwrap(),
+            child: crate::running::Process::start(self.command(&released(program)).args(args).stdout(log)),
             address: String::new(),
         }
     }
