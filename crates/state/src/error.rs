@@ -42,12 +42,22 @@ impl ApplyError {
 
 /// Refuses a command for the value of one of its fields.
 pub(crate) fn invalid<T>(field: &str, why: String) -> Result<T, ApplyError> {
-    Err(Reject::Invalid { field: field.into(), why }.into())
+    Ok(cairn_model::rules::invalid(field, why)?)
 }
 
 /// Refuses a command that the current state does not allow. `why` is a frozen sentence.
 pub(crate) fn conflict<T>(why: impl Into<String>) -> Result<T, ApplyError> {
     Err(Reject::Conflict(why.into()).into())
+}
+
+/// Refuses a command that would exceed a bound. `what` is the limited thing, in the plural.
+pub(crate) fn limit_reached<T>(what: impl Into<String>, limit: u64) -> Result<T, ApplyError> {
+    Err(Reject::LimitReached { what: what.into(), limit }.into())
+}
+
+/// Refuses a command on something that does not exist. Clients append those words to `what`.
+pub(crate) fn not_found<T>(what: impl Into<String>) -> Result<T, ApplyError> {
+    Err(Reject::NotFound(what.into()).into())
 }
 
 /// Separates a refusal from a fault, for a command that goes on after a refusal. No later version changes the refusal's

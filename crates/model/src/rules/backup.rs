@@ -6,7 +6,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::repository::address;
 use super::schedule::Schedule;
-use super::volume::invalid;
 use super::{format, job, namespace, service, task, vm};
 use crate::error::Reject;
 use crate::features::RESTIC;
@@ -15,6 +14,7 @@ use crate::proto::v1::{
     BackupPolicy, BackupRetention, BackupSource, BackupVerb, BackupWork, Capture, JobSpec, RunBackup, Secret, Task,
     TaskOptions, TaskSpec,
 };
+use crate::rules::invalid;
 use crate::time::WallTime;
 use crate::wire::Wire as _;
 

@@ -5,13 +5,10 @@ use std::time::Duration;
 use crate::error::Reject;
 use crate::limits::{AUTH_NAME_BYTES_MAX, JOIN_TOKEN_TTL_MAX, ROLE_TOKEN_TTL_MAX};
 use crate::proto::v1::{CreateToken, SetCredentialKey, Task};
+use crate::rules::invalid;
 
 /// The length of the signing key.
 pub const KEY_BYTES: usize = 32;
-
-fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
-    Err(Reject::Invalid { field: field.into(), why })
-}
 
 /// The role that a task runs with; empty if it has none.
 pub fn role_of(task: &Task) -> &str {

@@ -1,12 +1,13 @@
 //! The ids and states of deploys, and the validation of their commands and of receipts.
 
-use super::namespace::{self, invalid};
+use super::namespace;
 use super::{job, task};
 use crate::error::Reject;
 use crate::limits::{DEPLOY_NOTE_BYTES_MAX, DEPLOY_RESULT_BYTES_MAX, JOB_NEEDS_MAX, RECEIPT_KEY_BYTES};
 use crate::proto::v1::change_deploy::Change;
 use crate::proto::v1::command::Kind;
 use crate::proto::v1::{BeginDeploy, ChangeDeploy, Command, DeployState, EndDeploy, JobNeeds};
+use crate::rules::invalid;
 
 /// A folder's name, with its namespace.
 const FOLDER_BYTES_MAX: usize = 300;

@@ -51,7 +51,7 @@ pub(super) fn check(field: &str, path: &str) -> Result<(), Reject> {
         return Ok(());
     }
     let rule = format!("an absolute path below / of at most {HOST_PATH_BYTES_MAX} bytes, without . or ..");
-    namespace::invalid(field, format!("{:?}; write {rule}", task::cut(path, HOST_PATH_BYTES_MAX)))
+    super::invalid(field, format!("{:?}; write {rule}", task::cut(path, HOST_PATH_BYTES_MAX)))
 }
 
 pub(super) fn check_allow(request: &AllowPath) -> Result<(), Reject> {

@@ -7,12 +7,9 @@ use super::{namespace, scheduling, service, task, workflow};
 use crate::error::Reject;
 use crate::limits::{JOB_NAME_BYTES_MAX, JOB_SPEC_BYTES_MAX, JOB_STEPS_MAX};
 use crate::proto::v1::{self, JobSpec, JobStep, TaskSpec, TimeSpan};
+use crate::rules::invalid;
 use crate::time::WallTime;
 use crate::wire::Wire as _;
-
-fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
-    Err(Reject::Invalid { field: field.into(), why })
-}
 
 /// Checks that a name is a valid DNS label.
 pub fn check_name(field: &str, name: &str) -> Result<(), Reject> {

@@ -39,3 +39,10 @@ pub mod volume;
 pub mod webhook;
 pub mod worker;
 pub mod workflow;
+
+use crate::error::Reject;
+
+/// Refuses a command for the value of one of its fields.
+pub fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
+    Err(Reject::Invalid { field: field.into(), why })
+}

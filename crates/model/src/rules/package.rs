@@ -13,6 +13,7 @@ use crate::limits::{
 use crate::proto::v1::health_check::Way;
 use crate::proto::v1::template::OnChange;
 use crate::proto::v1::{File, Image, Package, Task, TaskOptions, Wasm};
+use crate::rules::invalid;
 use crate::wire::Wire as _;
 
 /// The names of two drivers, and of the features of the workers that have them.
@@ -49,10 +50,6 @@ const NAME_BYTES_MAX: usize = 255;
 pub const SIGNAL_MAX: u32 = 64;
 /// A WebAssembly instance's memory is at least one page, and has 32-bit addresses.
 const WASM_MEMORY_BYTES: std::ops::RangeInclusive<u64> = 1 << 16..=4 << 30;
-
-fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
-    Err(Reject::Invalid { field: field.into(), why })
-}
 
 /// The feature of the workers that run the images of an architecture. Rarer ones are checked when they are prepared.
 pub fn platform(architecture: &str) -> Option<&'static str> {

@@ -9,7 +9,7 @@ use crate::wire::Wire as _;
 pub(super) fn check_put(put: &PutProject) -> Result<(), Reject> {
     let bytes = put.encoded_len();
     if bytes > PROJECT_BYTES_MAX {
-        return namespace::invalid("project", format!("{bytes} bytes; at most {PROJECT_BYTES_MAX}"));
+        return super::invalid("project", format!("{bytes} bytes; at most {PROJECT_BYTES_MAX}"));
     }
     let name = put.project.as_ref().map_or("", |project| &project.name);
     job::check_name("project", namespace::check_prefix(name)?)

@@ -3,12 +3,12 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::volume::copies::GENERATION_MAX;
-use super::volume::invalid;
 use super::{backup, job, namespace};
 use crate::error::Reject;
 use crate::limits::FORMER_WORK_BYTES_MAX;
 use crate::proto::v1::change_restore::Verb;
 use crate::proto::v1::{ChangeRestore, FormerWork, JobSpec, ReportReturn};
+use crate::rules::invalid;
 use crate::wire::Wire;
 
 /// The variable that has an instance's [release](release_of), in hexadecimal.

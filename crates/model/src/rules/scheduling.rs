@@ -13,6 +13,7 @@ use crate::proto::v1::scheduling::Strategy;
 use crate::proto::v1::{
     Affinity, Counted, Group, JobSpec, JobStep, LabelMatch, Scheduling, Task, TaskOptions, Units, Victim, Worker,
 };
+use crate::rules::invalid;
 
 impl Task {
     /// Whether it is a user's task or the step of a run, and so belongs to no service.
@@ -112,10 +113,6 @@ impl Strategy {
             Self::Cheapest => "cheapest",
         }
     }
-}
-
-fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
-    Err(Reject::Invalid { field: field.into(), why })
 }
 
 /// Checks the name of a label, or one of its values.

@@ -1,11 +1,12 @@
 //! The names of secrets, and texts that refer to keys and secrets.
 
-use super::namespace::{self, invalid};
+use super::namespace;
 use super::task::cut;
 use crate::error::Reject;
 use crate::limits::{SECRET_BYTES_MAX, SECRET_NAME_BYTES_MAX};
 use crate::proto::v1::change_secret::Verb;
 use crate::proto::v1::{ChangeSecret, TaskOptions};
+use crate::rules::invalid;
 
 /// How the placeholder of a secret begins, and the same as plain text.
 pub const SECRET_OPEN: &str = "{secret:";

@@ -7,6 +7,7 @@ use crate::limits::{
     SSH_KEY_BYTES_MAX, USER_DATA_BYTES_MAX,
 };
 use crate::proto::v1::{self, File, Guest, JobSpec, Task, TaskOptions, TaskSpec};
+use crate::rules::invalid;
 
 /// The default driver of VMs, and its command.
 pub const DRIVER: &str = "qemu";
@@ -47,10 +48,6 @@ impl Guest {
     pub fn uses_worker_rootfs(&self) -> bool {
         self.is_firecracker() && self.image.is_none() && self.initrd.is_none() && self.volume.is_empty()
     }
-}
-
-fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
-    Err(Reject::Invalid { field: field.into(), why })
 }
 
 /// The guest that a job runs, if it is a virtual machine.

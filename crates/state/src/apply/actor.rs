@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use cairn_model::error::{Fault, KvReject, Reject};
+use cairn_model::error::{Fault, KvReject};
 use cairn_model::ids::LeaseId;
 use cairn_model::limits::{ACTOR_CLAIMS_MAX, ACTOR_NODES_MAX};
 use cairn_model::proto::etcdserverpb::request_op::Request;
@@ -22,7 +22,7 @@ use cairn_model::rules::kv::{NoAnswer, prefix_end};
 
 use crate::apply::service::gate;
 use crate::apply::{Apply, kv, lease, service};
-use crate::error::{ApplyError, ignore_refusal};
+use crate::error::{ApplyError, ignore_refusal, limit_reached, not_found};
 use crate::rows;
 use crate::rows::actor::{find_node, get, nodes, own_node, proof};
 use crate::wording::frozen;
@@ -38,7 +38,7 @@ pub(crate) fn change(
     rights.write(format!("{NODES}{}", request.node).as_bytes(), b"")?;
     // A state that was restored has no key, and the nodes that it lists must register again.
     if apply.head.credential_key.is_empty() {
-        return Err(Reject::NotFound(frozen::noun::actor_node(&request.node)).into());
+        return not_found(frozen::noun::actor_node(&request.node));
     }
     let change = request.change.as_ref().expect("it was checked");
     if !matches!(change, Change::Renew(_)) && apply.head.alarms_corrupt > 0 {
@@ -97,11 +97,7 @@ fn put_node(
         }
         Some(own) => lease::renew(apply, own.lease).map(|()| own.lease.0)?,
         None if nodes(&kv::current(apply))?.len() >= ACTOR_NODES_MAX => {
-            return Err(Reject::LimitReached {
-                what: frozen::limit::ACTOR_NODES.into(),
-                limit: ACTOR_NODES_MAX as u64,
-            }
-            .into());
+            return limit_reached(frozen::limit::ACTOR_NODES, ACTOR_NODES_MAX as u64);
         }
         None => {
             let id = i64::from_str_radix(&record.proof[..15], 16).expect("a proof is hexadecimal") | 1;

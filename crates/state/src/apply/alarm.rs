@@ -4,7 +4,7 @@
 //!   (the leader's keys exceed the quota) ──► NOSPACE: writes that add data are refused ──(disarmed)──► normal
 //! ```
 
-use cairn_model::error::{KvReject, Reject};
+use cairn_model::error::KvReject;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::etcdserverpb::alarm_request::AlarmAction;
 use cairn_model::proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
@@ -13,7 +13,7 @@ use cairn_model::proto::v1::command::Kind;
 use cairn_model::rules::kind::{Corrupt, Growth, traits};
 
 use crate::apply::Apply;
-use crate::error::ApplyError;
+use crate::error::{ApplyError, not_found};
 use crate::rows::alarm::all;
 use crate::rows::kv::header;
 use crate::rows::member;
@@ -29,7 +29,7 @@ pub(crate) fn change(apply: &mut Apply<'_>, request: &AlarmRequest) -> Result<Al
     let alarms = match request.action() {
         AlarmAction::Get => all(&apply.rows, request)?,
         AlarmAction::Activate if !member::is_live(&apply.rows, member)? => {
-            return Err(Reject::NotFound(frozen::noun::member(member)).into());
+            return not_found(frozen::noun::member(member));
         }
         AlarmAction::Activate => {
             if !ALARMS.contains(&apply.rows, key)? {

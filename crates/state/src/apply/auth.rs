@@ -1,6 +1,6 @@
 //! Commands that add, change and delete [users and roles](crate::rows::auth).
 
-use cairn_model::error::{AuthReject, Fault, Reject};
+use cairn_model::error::{AuthReject, Fault};
 use cairn_model::ids::LeaseId;
 use cairn_model::limits::{PERMISSIONS_BYTES_MAX, PERMISSIONS_MAX, ROLES_MAX, ROLES_OF_USER_MAX, USERS_MAX};
 use cairn_model::proto::authpb::Permission;
@@ -12,7 +12,7 @@ use cairn_model::rules::format;
 use cairn_model::wire::Wire as _;
 
 use crate::apply::{Apply, credential};
-use crate::error::{ApplyError, conflict, invalid};
+use crate::error::{ApplyError, conflict, invalid, limit_reached, not_found};
 use crate::rows::auth::Auth;
 use crate::schema::{ROLES, USERS};
 use crate::wording::frozen;
@@ -177,7 +177,7 @@ pub(crate) fn change_grants(
             return invalid("role", frozen::access::role_is_built_in(role));
         }
         Some(row) => row.clone(),
-        None => return Err(Reject::NotFound(frozen::noun::role(role)).into()),
+        None => return not_found(frozen::noun::role(role)),
     };
     let at = row.namespaces.binary_search_by(|grant| grant.namespace.cmp(namespace)).unwrap_or_else(|at| {
         row.namespaces.insert(at, NamespaceGrant { namespace: namespace.clone(), ..NamespaceGrant::default() });
@@ -216,7 +216,7 @@ fn reply(apply: &Apply<'_>) -> ChangeAuthReply {
 }
 
 fn limit(what: &str, limit: usize) -> Result<(), ApplyError> {
-    Err(Reject::LimitReached { what: what.into(), limit: limit as u64 }.into())
+    limit_reached(what, limit as u64)
 }
 
 fn put_user(apply: &mut Apply<'_>, name: &str, row: &UserRow) -> Result<(), Fault> {

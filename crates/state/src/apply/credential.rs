@@ -1,12 +1,12 @@
 //! Creates and revokes [credentials](crate::rows::credential), and sets the key that signs them.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::TOKENS_MAX;
 use cairn_model::proto::v1::{CreateToken, Member, SetCredentialKey, TokenRow};
 
 use crate::apply::{Apply, actor};
-use crate::error::{ApplyError, conflict};
+use crate::error::{ApplyError, conflict, limit_reached, not_found};
 use crate::rows::credential::{find, has_expired};
 use crate::rows::feed::Change;
 use crate::rows::{calendar, member};
@@ -39,10 +39,10 @@ pub(crate) fn create(apply: &mut Apply<'_>, create: &CreateToken) -> Result<Toke
         _ => return conflict(frozen::access::NO_SIGNING_KEY),
     };
     if !role.is_empty() && !apply.auth.has_role(&role) {
-        return Err(Reject::NotFound(frozen::noun::role(&role)).into());
+        return not_found(frozen::noun::role(&role));
     }
     if remove_where(apply, |row| has_expired(row, now))? >= TOKENS_MAX {
-        return Err(Reject::LimitReached { what: "tokens".into(), limit: TOKENS_MAX as u64 }.into());
+        return limit_reached("tokens", TOKENS_MAX as u64);
     }
     apply.head.tokens_created += 1;
     let expires_ms = if ttl_ms == 0 { 0 } else { now.0 + ttl_ms };
@@ -54,7 +54,7 @@ pub(crate) fn create(apply: &mut Apply<'_>, create: &CreateToken) -> Result<Toke
 pub(crate) fn revoke(apply: &mut Apply<'_>, id: u64) -> Result<(), ApplyError> {
     let now = calendar::now(&apply.head).unwrap_or_default();
     if find(&apply.rows, id)?.is_none_or(|row| has_expired(&row, now)) {
-        return Err(Reject::NotFound(frozen::noun::valid_token(id)).into());
+        return not_found(frozen::noun::valid_token(id));
     }
     TOKENS.remove(&mut apply.rows, id)?;
     Ok(())
@@ -67,7 +67,7 @@ pub(crate) fn revoke_role(apply: &mut Apply<'_>, role: &str) -> Result<(), Fault
 
 pub(crate) fn revoke_worker(apply: &mut Apply<'_>, id: NodeId) -> Result<(), ApplyError> {
     match member::find(&apply.rows, id)? {
-        None => Err(Reject::NotFound(frozen::noun::worker(id)).into()),
+        None => not_found(frozen::noun::worker(id)),
         Some(Member { credential: 0, .. }) => conflict(frozen::access::no_own_credential(id)),
         Some(member) => {
             apply.changes.push(Change::Orders(id));

@@ -6,7 +6,7 @@ use cairn_model::limits::HOST_PATHS_MAX;
 use cairn_model::proto::v1::{AllowPath, AllowPathReply};
 
 use crate::apply::{Apply, save};
-use crate::error::ApplyError;
+use crate::error::{ApplyError, limit_reached};
 use crate::rows::{namespace, worker};
 use crate::wording::{RefusalDetail, frozen};
 
@@ -26,7 +26,7 @@ pub(crate) fn allow(apply: &mut Apply<'_>, request: &AllowPath) -> Result<AllowP
     }
     if row.host_paths.len() > HOST_PATHS_MAX {
         let limit = HOST_PATHS_MAX as u64;
-        return Err(Reject::LimitReached { what: "allowed paths".into(), limit }.into());
+        return limit_reached("allowed paths", limit);
     }
     save::worker(apply, &row)?;
     Ok(AllowPathReply {})

@@ -18,7 +18,7 @@
 
 use std::time::Duration;
 
-use cairn_model::error::{Fault, KvReject, Reject};
+use cairn_model::error::{Fault, KvReject};
 use cairn_model::ids::LeaseId;
 use cairn_model::limits::{LEASE_RESERVE_SHORT, LEASE_TTL_MIN, LEASES_MAX};
 use cairn_model::proto::etcdserverpb::{
@@ -32,7 +32,7 @@ use cairn_model::time::ClusterTime;
 
 use crate::apply::kv::drop_leased;
 use crate::apply::{Apply, older};
-use crate::error::ApplyError;
+use crate::error::{ApplyError, limit_reached};
 use crate::rows::kv::header;
 use crate::rows::lease::{find, over};
 use crate::schema::{LEASE_ENDS, LEASES, LeaseEndKey};
@@ -58,7 +58,7 @@ pub(crate) fn grant(apply: &mut Apply<'_>, grant: &LeaseGrantRequest) -> Result<
         return Err(KvReject::LeaseExists(lease).into());
     }
     if apply.head.leases_live >= LEASES_MAX {
-        return Err(Reject::LimitReached { what: "leases".into(), limit: LEASES_MAX }.into());
+        return limit_reached("leases", LEASES_MAX);
     }
     let ttl = u64::try_from(grant.ttl).unwrap_or_default().max(LEASE_TTL_MIN.as_secs());
     extend(apply, lease, None, ttl)?;

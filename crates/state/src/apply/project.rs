@@ -1,13 +1,13 @@
 //! Stores what Compose projects remember. A row outlives its project's jobs, and goes with its namespace.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::limits::{NAMESPACE_PROJECTS_BYTES_MAX, NAMESPACE_PROJECTS_MAX};
 use cairn_model::proto::v1::{PutProject, PutProjectReply};
 use cairn_model::rules::namespace::split;
 use cairn_model::wire::Wire;
 
 use crate::apply::Apply;
-use crate::error::ApplyError;
+use crate::error::{ApplyError, limit_reached};
 use crate::schema::{PROJECTS, ProjectKey};
 
 pub(crate) fn put(apply: &mut Apply<'_>, put: &PutProject) -> Result<PutProjectReply, ApplyError> {
@@ -25,7 +25,7 @@ pub(crate) fn put(apply: &mut Apply<'_>, put: &PutProject) -> Result<PutProjectR
         [("projects", others.len() + 1, NAMESPACE_PROJECTS_MAX), ("project bytes", bytes, NAMESPACE_PROJECTS_BYTES_MAX)]
     {
         if used > limit {
-            return Err(Reject::LimitReached { what: what.into(), limit: limit as u64 }.into());
+            return limit_reached(what, limit as u64);
         }
     }
     PROJECTS.put(&mut apply.rows, key, &project)?;

@@ -7,7 +7,7 @@
 //! Only a restore sets the hold, before the first entry of the new cluster. So no leader has decided anything without
 //! seeing it, and apply need not check for it again.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::proto::v1::change_restore::Verb;
 use cairn_model::proto::v1::{
@@ -20,7 +20,7 @@ use cairn_model::time::{ClusterTime, WallTime};
 
 use super::volume::guards;
 use super::{Apply, audit, event, job, save};
-use crate::error::{ApplyError, ignore_refusal};
+use crate::error::{ApplyError, ignore_refusal, not_found};
 use crate::rows::feed::Change;
 use crate::rows::restore::{can_finish, is_held, record};
 use crate::rows::{self, calendar, credential, member, task, worker};
@@ -90,7 +90,7 @@ pub(crate) fn report(apply: &mut Apply<'_>, report: &ReportReturn) -> Result<Res
     check_return(report)?;
     let id = NodeId(report.worker);
     if !member::is_live(&apply.rows, id)? {
-        return Err(Reject::NotFound(frozen::noun::member(report.worker)).into());
+        return not_found(frozen::noun::member(report.worker));
     }
     if let Some(work) = &report.work
         && !RETURNS.contains(&apply.rows, id)?

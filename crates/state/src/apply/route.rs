@@ -12,7 +12,7 @@ use cairn_model::rules::route::{claims, is_local, is_within, port_claims};
 use cairn_model::rules::{format, namespace};
 
 use super::{Apply, save, secret};
-use crate::error::{ApplyError, ignore_refusal};
+use crate::error::{ApplyError, ignore_refusal, limit_reached};
 use crate::rows;
 use crate::rows::route::{self, permit};
 use crate::schema::{
@@ -146,7 +146,7 @@ pub(crate) fn change(
             }
             if DOMAIN_GRANTS.all().count(&apply.rows, DOMAIN_GRANTS_MAX)? >= DOMAIN_GRANTS_MAX {
                 let limit = DOMAIN_GRANTS_MAX as u64;
-                return Err(Reject::LimitReached { what: "granted domains".into(), limit }.into());
+                return limit_reached("granted domains", limit);
             }
             DOMAIN_GRANTS.put(
                 &mut apply.rows,

@@ -24,7 +24,7 @@ use cairn_model::wire::Wire as _;
 
 use crate::apply::Apply;
 use crate::command;
-use crate::error::{ApplyError, conflict};
+use crate::error::{ApplyError, conflict, limit_reached};
 use crate::rows::session::is_idle;
 use crate::schema::{REPLIES, ReplyKey, SESSIONS};
 use crate::wording::frozen;
@@ -141,7 +141,7 @@ pub(crate) fn open(
     user: &str,
 ) -> Result<v1::OpenSessionReply, ApplyError> {
     if apply.head.sessions_live >= SESSIONS_MAX {
-        return Err(Reject::LimitReached { what: frozen::limit::SESSIONS.into(), limit: SESSIONS_MAX }.into());
+        return limit_reached(frozen::limit::SESSIONS, SESSIONS_MAX);
     }
     let is_drawn = apply.has(format::BOUNDED) && open.id != 0;
     let session = SessionId(if is_drawn { open.id } else { apply.head.sessions_opened + 1 });

@@ -32,7 +32,7 @@ use cairn_model::time::{ClusterTime, WallTime};
 use crate::apply::namespace::{self, account};
 use crate::apply::network::{allocation, containers};
 use crate::apply::{Apply, disconnect, job, older, room, save, service, volume, workflow};
-use crate::error::{ApplyError, conflict};
+use crate::error::{ApplyError, conflict, limit_reached, not_found};
 use crate::rows::namespace::account::Delta;
 use crate::rows::task::{find, find_name, find_once, is_legal, live_max, may_create};
 use crate::rows::{self, calendar, credential, worker};
@@ -149,7 +149,7 @@ fn submit_spec(
     }
     if !may_create(&apply.head) {
         let limit = live_max(&apply.head);
-        return Err(Reject::LimitReached { what: frozen::limit::UNENDED_TASKS.into(), limit }.into());
+        return limit_reached(frozen::limit::UNENDED_TASKS, limit);
     }
     if rows::namespace::split(&spec.name).1.is_empty() {
         spec.name += &given_name(next_id(apply));
@@ -177,7 +177,7 @@ pub(crate) fn submit_with(apply: &mut Apply<'_>, request: &v1::SubmitWith) -> Re
     }
     let bytes = request.input.len() as u64;
     if apply.head.inputs_bytes + bytes > INPUTS_BYTES_MAX {
-        return Err(Reject::LimitReached { what: frozen::limit::INPUT_BYTES.into(), limit: INPUTS_BYTES_MAX }.into());
+        return limit_reached(frozen::limit::INPUT_BYTES, INPUTS_BYTES_MAX);
     }
     let options = v1::TaskOptions { has_input: bytes > 0, ..request.options.clone().unwrap_or_default() };
     let options = (options != v1::TaskOptions::default()).then_some(options);
@@ -238,7 +238,7 @@ pub(crate) fn create(apply: &mut Apply<'_>, task: Task) -> Result<TaskId, Fault>
 
 pub(crate) fn stop(apply: &mut Apply<'_>, id: TaskId) -> Result<v1::StopTaskReply, ApplyError> {
     let Some(mut task) = find(&apply.rows, id)? else {
-        return Err(Reject::NotFound(frozen::noun::task(id)).into());
+        return not_found(frozen::noun::task(id));
     };
     if !is_ended(&task) {
         task.stop_wanted = true;

@@ -24,7 +24,7 @@ use cairn_model::time::ClusterTime;
 
 use crate::apply::volume::{self, drain};
 use crate::apply::{Apply, disconnect, event, older, save, service};
-use crate::error::{ApplyError, catch, conflict};
+use crate::error::{ApplyError, catch, conflict, invalid, not_found};
 use crate::rows::feed::Change;
 use crate::rows::worker::{find, is_due, is_expired, is_legal, since_renewal};
 use crate::rows::{self, credential, member, task, vm};
@@ -59,7 +59,7 @@ fn lease(apply: &Apply<'_>, worker: &mut Worker, keep_ms: u64) -> v1::WorkerLeas
 pub(crate) fn register(apply: &mut Apply<'_>, request: &v1::RegisterWorker) -> Result<v1::WorkerLease, ApplyError> {
     check_features(&request.features)?;
     if !member::is_live(&apply.rows, NodeId(request.worker))? {
-        return Err(Reject::NotFound(frozen::noun::member(request.worker)).into());
+        return not_found(frozen::noun::member(request.worker));
     }
     let found = find(&apply.rows, NodeId(request.worker))?;
     let from = found.as_ref().map(Worker::status);
@@ -172,7 +172,7 @@ pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -
     let to = request.status();
     if !is_legal(Some(from), to) {
         let why = frozen::task::status_invalid(request.status);
-        return Err(Reject::Invalid { field: "status".into(), why }.into());
+        return invalid("status", why);
     }
     if to == WorkerStatus::Offline {
         for task in task::ids_of_worker(&apply.rows, id)? {
@@ -204,7 +204,7 @@ fn wish(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -> Result<(), Appl
     };
     if to == WorkerStatus::Unspecified {
         let why = frozen::task::status_invalid(request.status);
-        return Err(Reject::Invalid { field: "status".into(), why }.into());
+        return invalid("status", why);
     }
     worker.drain_wanted = to == WorkerStatus::Draining;
     if !worker.drain_wanted {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::limits::{INSTANCES_MAX, RENDERED_BYTES_MAX};
 use cairn_model::proto::etcdserverpb::RangeRequest;
 use cairn_model::proto::v1::{EnvVar, JobSpec, SecretValue, Task, TaskPhase, Template, TemplateInputs};
@@ -10,7 +10,7 @@ use cairn_model::rules::kv::NoAnswer;
 pub use cairn_model::rules::template::{of, restarted_by};
 use cairn_model::table::Read;
 
-use crate::error::ApplyError;
+use crate::error::{ApplyError, invalid};
 use crate::rows::kv::Store;
 use crate::rows::secret::{Open, Opened};
 use crate::rows::view::View;
@@ -30,7 +30,7 @@ pub fn check_cycles(rows: &impl Read, spec: &JobSpec) -> Result<(), ApplyError> 
                 frozen::job::addresses_of_reader(&reader)
             };
             let why = frozen::job::restart_cycle(&whose);
-            return Err(Reject::Invalid { field: "template".into(), why }.into());
+            return invalid("template", why);
         }
         if seen.insert(name.clone())
             && let Some(other) = job::find(rows, &name)?

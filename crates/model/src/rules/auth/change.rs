@@ -6,6 +6,7 @@ use crate::limits::AUTH_NAME_BYTES_MAX;
 use crate::proto::authpb::permission::Type;
 use crate::proto::v1::ChangeAuth;
 use crate::proto::v1::change_auth::Change;
+use crate::rules::invalid;
 
 /// Length of the key that signs login tokens, in bytes.
 const KEY_BYTES: usize = 32;
@@ -63,9 +64,4 @@ pub fn check_change(change: &ChangeAuth) -> Result<(), Reject> {
         }
         Some(Change::RevokePermission(revoke)) => role(&revoke.role),
     }
-}
-
-/// Always fails, with `Reject::Invalid` for this field.
-pub fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
-    Err(Reject::Invalid { field: field.into(), why })
 }

@@ -8,6 +8,7 @@ use super::{task, vm};
 use crate::error::Reject;
 use crate::limits::{AUTH_NAME_BYTES_MAX, NAMESPACE_BYTES_MAX, NAMESPACE_USERS_MAX, PRIORITY_MAX};
 use crate::proto::v1::{Namespace, NamespaceGrant, NamespacePermission, Task};
+use crate::rules::invalid;
 
 /// The namespace of names without a prefix.
 pub const DEFAULT: &str = "default";
@@ -19,11 +20,6 @@ pub const PROCESS: &str = "process";
 /// The Unix ids of namespaces. systemd's table of id ranges lists those from 0x7000_0000 to 0x7ffd_ffff as unused.
 const FIRST_UID: u32 = 0x7000_0000;
 const UIDS: u64 = 0x0800_0000;
-
-/// Always fails, with `Reject::Invalid` for this field.
-pub fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
-    Err(Reject::Invalid { field: field.into(), why })
-}
 
 /// The namespace of a job's or a task's name, and the rest of that name.
 pub fn split(name: &str) -> (&str, &str) {

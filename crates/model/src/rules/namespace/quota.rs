@@ -1,9 +1,9 @@
 //! The dimensions of a namespace's quota.
 
-use super::invalid;
 use crate::error::Reject;
 use crate::limits::{FILE_BYTES_MAX, FILES_BYTES_KEPT, JOBS_MAX, RUNS_BYTES_MAX, RUNS_LIVE_MAX};
 use crate::proto::v1::{Namespace, ReserveBlob, StoreQuota};
+use crate::rules::invalid;
 
 /// A resource that a namespace's quota can limit.
 pub struct Dimension {

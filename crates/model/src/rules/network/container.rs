@@ -3,13 +3,13 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::pool::parse_address;
-use super::{invalid, quoted};
+use super::quoted;
 use crate::error::Reject;
 use crate::io::PublishedPort;
 use crate::limits::{JOB_NAME_BYTES_MAX, NETWORK_NAMES_MAX};
 use crate::proto::v1::endpoint::Standing;
 use crate::proto::v1::{ContainerNetwork, PortMapping, Task, TaskOptions};
-use crate::rules::{publish, task};
+use crate::rules::{invalid, publish, task};
 
 /// The feature of workers that can give a container its own network.
 pub const FEATURE: &str = "container-network";

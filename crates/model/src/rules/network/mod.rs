@@ -14,14 +14,10 @@ use crate::ids::NetworkId;
 use crate::limits::{NETWORK_ADDRESSES_MAX, NETWORK_DNS_MAX};
 use crate::proto::v1::change_network::Release;
 use crate::proto::v1::{ChangeNetwork, Interface, Network, NetworkSpec, Task, change_network};
+use crate::rules::invalid;
 
 /// The feature of workers that can connect VMs to private networks.
 pub const FEATURE: &str = "network";
-
-/// Always fails, with `Reject::Invalid` for this field.
-pub fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
-    Err(Reject::Invalid { field: field.into(), why })
-}
 
 fn quoted(text: &str) -> String {
     format!("{:?}", task::cut(text, 64))

@@ -5,10 +5,11 @@ use std::ops::RangeInclusive;
 
 use ipnet::Ipv4Net;
 
-use super::{invalid, quoted};
+use super::quoted;
 use crate::error::Reject;
 use crate::limits::NETWORK_RESERVED_MAX;
 use crate::proto::v1::NetworkSpec;
+use crate::rules::invalid;
 
 /// The longest prefix that leaves an address beside the gateway.
 const PREFIX_LENGTH_MAX: u8 = 30;

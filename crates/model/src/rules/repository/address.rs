@@ -11,8 +11,8 @@ use crate::error::Reject;
 use crate::limits::REPOSITORY_BYTES_MAX;
 use crate::proto::v1::{BackupPolicy, Secret};
 use crate::rules::backup::repository_hash;
+use crate::rules::invalid;
 use crate::rules::secret::{Part, SECRET_OPEN, parts_with_secrets};
-use crate::rules::volume::invalid;
 
 /// The variable in which a worker gets an address that has placeholders, once they are filled in.
 pub const VARIABLE: &str = "BACKUP_ADDRESS";

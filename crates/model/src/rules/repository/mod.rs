@@ -11,11 +11,11 @@ pub mod catalog;
 pub mod maintenance;
 
 use super::backup::job_of;
-use super::volume::invalid;
 use super::{job, namespace};
 use crate::error::Reject;
 use crate::limits::{BACKUP_REPORT_BYTES_MAX, DATA_SHARES, REPOSITORY_TEXT_BYTES_MAX};
 use crate::proto::v1::{MaintainRepository, MaintenanceMode, ReportBackup};
+use crate::rules::invalid;
 use crate::wire::Wire as _;
 
 /// The length of a repository's id: a SHA-256 in hexadecimal.

@@ -7,13 +7,13 @@ pub mod rule;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::network::invalid;
 use super::task::cut;
 use super::{namespace, secret};
 use crate::error::Reject;
 use crate::limits::{CERTIFICATE_BYTES_MAX, JOB_ROUTES_MAX, ROUTE_PATH_BYTES_MAX};
 use crate::proto::v1::change_routes::Change;
 use crate::proto::v1::{AcmeSettings, ChangeRoutes, JobSpec, PortClaim, Route, RouteClaim, SecretRow, TaskOptions};
+use crate::rules::invalid;
 
 /// The namespace of the proxy, and of the secrets that hold ordered certificates.
 pub const PROXY_NAMESPACE: &str = "cairn-proxy";

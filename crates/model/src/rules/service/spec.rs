@@ -12,12 +12,8 @@ use crate::limits::{
 };
 use crate::proto::v1::health_check::Way;
 use crate::proto::v1::{self, JobSpec, Service, TaskOptions, TaskSpec};
-use crate::rules::{namespace, publish, task, vm};
+use crate::rules::{invalid, namespace, publish, task, vm};
 use crate::wire::Wire as _;
-
-fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
-    Err(Reject::Invalid { field: field.into(), why })
-}
 
 /// Whether a job needs at least the format that introduced services.
 pub fn is_needed(spec: &JobSpec) -> bool {

@@ -2,10 +2,11 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{check_manifest, check_name, invalid};
+use super::{check_manifest, check_name};
 use crate::error::Reject;
 use crate::limits::{EXIT_MESSAGE_BYTES_MAX, VOLUME_REPORTS_MAX, VOLUMES_MAX};
 use crate::proto::v1::{CopyRole, Inventory, ReportVolumes, VolumeCopy};
+use crate::rules::invalid;
 use crate::wire::Wire as _;
 
 /// The greatest generation that a worker may report. It leaves the counter of tokens room to grow.

@@ -13,12 +13,8 @@ use super::task;
 use crate::error::Reject;
 use crate::limits::{MANIFEST_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use crate::proto::v1::Manifest;
+use crate::rules::invalid;
 use crate::wire::Wire as _;
-
-/// Always fails, with `Reject::Invalid` for this field.
-pub fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
-    Err(Reject::Invalid { field: field.into(), why })
-}
 
 /// Checks that a name is safe as a file name.
 pub fn check_name(name: &str) -> Result<(), Reject> {

@@ -1,11 +1,11 @@
 //! Validates and describes orders for a volume's worker.
 
-use super::invalid;
 use super::manifest::INTERNAL_PREFIX;
 use crate::error::Reject;
 use crate::limits::SNAPSHOT_NAME_BYTES_MAX;
 use crate::proto::v1::volume_order::Verb;
 use crate::proto::v1::{CopyRole, OrderVolume, Volume, VolumeOrder};
+use crate::rules::invalid;
 use crate::rules::task;
 
 impl VolumeOrder {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::invalid;
 use crate::error::Reject;
 use crate::limits::MORE_VOLUMES_MAX;
 use crate::proto::v1::{JobSpec, SharedDirectory, TaskOptions};
+use crate::rules::invalid;
 use crate::rules::namespace;
 use crate::rules::service::{instance_of, is_plain_name, owns_volume};
 

@@ -19,6 +19,7 @@ use crate::proto::v1::{
     self, ChangeRun, ConfigureWorkflow, KeepHost, PendingCall, RecordRuns, ResetRun, Run, RunEnd, RunEntry, RunState,
     SignalRun, StepDone, durable_service, run_entry,
 };
+use crate::rules::invalid;
 use crate::wire::Wire as _;
 
 /// The newest protocol between workflow hosts and the cluster. It also names the rules of replay.
@@ -36,11 +37,6 @@ pub fn paths(workflow: &str) -> (Vec<u8>, Vec<u8>) {
     let prefix = if workflow.is_empty() { "/cairn/workflows".into() } else { format!("/cairn/workflows/{workflow}") };
     // '0' is the byte after '/'.
     (format!("{prefix}/").into_bytes(), format!("{prefix}0").into_bytes())
-}
-
-/// Always fails, with `Reject::Invalid` for this field.
-pub fn invalid<T>(field: &str, why: String) -> Result<T, Reject> {
-    Err(Reject::Invalid { field: field.into(), why })
 }
 
 /// Checks the name of a workflow.

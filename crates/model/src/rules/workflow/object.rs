@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{check_workflow, invalid};
+use super::check_workflow;
 use crate::error::Reject;
 use crate::limits::{
     AUTH_NAME_BYTES_MAX, CALL_DELAY_MAX, CALL_HEADERS_BYTES_MAX, DEPLOYMENT_HEADERS_BYTES_MAX, DEPLOYMENT_SERVICES_MAX,
@@ -16,6 +16,7 @@ use crate::proto::v1::{
     CallOutcome, ChangeDeployment, Deployment, DurableService, HandlerAccess, HandlerName, Invoke, NamedText,
     Operation, PutDeployment, Run, SignalInvocation,
 };
+use crate::rules::invalid;
 use crate::rules::namespace;
 
 /// The number of the timer that is a run's own: for its delay, its next attempt, or a look for a cycle.

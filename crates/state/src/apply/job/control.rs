@@ -9,7 +9,7 @@ use cairn_model::rules::service::rollout;
 
 use super::runs;
 use crate::apply::{Apply, event, save, service};
-use crate::error::ApplyError;
+use crate::error::{ApplyError, invalid};
 use crate::rows::feed::Change;
 use crate::rows::job::{find, spec};
 use crate::rows::{self, calendar, vm};
@@ -88,7 +88,7 @@ fn admit(row: &Job, spec: &JobSpec, request: &ControlJob) -> Result<(), ApplyErr
     let is_service = spec.service.is_some();
     let is_on_all_workers = spec.service.as_ref().is_some_and(|it| it.on_all_workers);
     let detail = match request.verb() {
-        Verb::Unspecified => return Err(Reject::Invalid { field: "verb".into(), why: request.verb.to_string() }.into()),
+        Verb::Unspecified => return invalid("verb", request.verb.to_string()),
         _ if row.stopped => RefusalDetail::JobIsStopped { job },
         Verb::Restart if !is_service => RefusalDetail::RestartNeedsService { job },
         Verb::Rebalance if !is_service => RefusalDetail::RebalanceNeedsService { job },

@@ -34,7 +34,7 @@ pub(crate) use self::runs::{go_back, go_forward, on_task_ended, on_workflow_ende
 use crate::apply::network::{allocation, containers};
 use crate::apply::workflow::object::jobs;
 use crate::apply::{Apply, event, older, publish, save, service, task, volume};
-use crate::error::{ApplyError, conflict, ignore_refusal};
+use crate::error::{ApplyError, conflict, ignore_refusal, limit_reached, not_found};
 use crate::rows::event::numbers_of_job;
 use crate::rows::feed::Change;
 use crate::rows::job::runs::live;
@@ -63,7 +63,7 @@ fn put_because(apply: &mut Apply<'_>, put: &v1::PutJob, why: &str) -> Result<v1:
         return conflict(text);
     }
     if found.is_none() && apply.head.jobs >= JOBS_MAX {
-        return Err(Reject::LimitReached { what: "jobs".into(), limit: JOBS_MAX }.into());
+        return limit_reached("jobs", JOBS_MAX);
     }
     let before = found.as_ref().map(|job| job::spec(&apply.rows, job)).transpose()?;
     let is_same = before.as_ref() == Some(spec);
@@ -254,7 +254,7 @@ fn remove(apply: &mut Apply<'_>, job: &Job) -> Result<(), Fault> {
 
 pub(crate) fn stop(apply: &mut Apply<'_>, stop: &v1::StopJob) -> Result<v1::StopJobReply, ApplyError> {
     let Some(mut job) = find(&apply.rows, &stop.name)? else {
-        return Err(Reject::NotFound(frozen::noun::job(&stop.name)).into());
+        return not_found(frozen::noun::job(&stop.name));
     };
     if !job.stopped {
         job.stopped = true;

@@ -6,7 +6,7 @@ mod quota;
 
 use std::ops::ControlFlow;
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
 use cairn_model::limits::NAMESPACES_MAX;
 use cairn_model::proto::v1::{Namespace, NamespaceGrant};
@@ -19,7 +19,7 @@ use cairn_model::table::Read;
 pub(crate) use self::quota::{count_task, write_usage};
 use crate::apply::network::containers;
 use crate::apply::{Apply, auth, secret};
-use crate::error::{ApplyError, conflict};
+use crate::error::{ApplyError, conflict, limit_reached};
 use crate::rows::namespace::store::deployed_by;
 use crate::rows::namespace::{self, all, find, not_found};
 use crate::rows::workflow::object;
@@ -42,7 +42,7 @@ pub(crate) fn create(apply: &mut Apply<'_>, row: &Namespace) -> Result<(), Apply
         return refuse(frozen::namespace::domain_taken(name));
     }
     if others.len() >= NAMESPACES_MAX {
-        return Err(Reject::LimitReached { what: "namespaces".into(), limit: NAMESPACES_MAX as u64 }.into());
+        return limit_reached("namespaces", NAMESPACES_MAX as u64);
     }
     let store_quota = apply.has(format::CONTAINMENT).then(|| row.store_quota.unwrap_or(STORE_DEFAULT));
     let row = Namespace { store_quota, ..row.clone() };

@@ -13,7 +13,7 @@ pub(crate) mod containers;
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::ids::NodeId;
 use cairn_model::limits::NETWORKS_MAX;
 use cairn_model::proto::v1::{ChangeNetwork, ChangeNetworkReply, MemberRole, Network, NetworkSpec, change_network};
@@ -22,7 +22,7 @@ use cairn_model::rules::network::{check, check_spec};
 use ipnet::Ipv4Net;
 
 use crate::apply::{Apply, kv};
-use crate::error::{ApplyError, conflict};
+use crate::error::{ApplyError, conflict, limit_reached};
 use crate::rows::feed::Change;
 use crate::rows::network::{all, find, guests, not_found};
 use crate::rows::{self, member, namespace};
@@ -83,7 +83,7 @@ fn create(apply: &mut Apply<'_>, mut spec: NetworkSpec) -> Result<(), ApplyError
             return refuse(frozen::network::containers_have_one(namespace, other));
         }
     } else if others.iter().filter(|other| !other.is_for_containers()).count() >= NETWORKS_MAX {
-        return Err(Reject::LimitReached { what: "networks".into(), limit: NETWORKS_MAX as u64 }.into());
+        return limit_reached("networks", NETWORKS_MAX as u64);
     }
     for other in &others {
         let taken = other.pool()?.range;

@@ -25,7 +25,7 @@ use cairn_model::rules::tuple::{check, pattern};
 
 pub(crate) use self::index::{list_removal, of_removal, on_restored};
 use crate::apply::Apply;
-use crate::error::ApplyError;
+use crate::error::{ApplyError, limit_reached};
 use crate::rows;
 use crate::rows::tuple::{counters, has_expired, is_available, is_held, path};
 use crate::wording::frozen;
@@ -89,7 +89,7 @@ fn write(
     ];
     if let Some((what, _, limit)) = bounds.into_iter().find(|(_, wanted, limit)| wanted > limit) {
         let what = if replaces.is_some() { frozen::limit::for_write_to(what, space) } else { what.into() };
-        return Err(Reject::LimitReached { what, limit }.into());
+        return limit_reached(what, limit);
     }
     if let Some((from, old)) = replaces {
         index::remove(apply, from, old)?;

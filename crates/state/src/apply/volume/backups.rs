@@ -17,7 +17,7 @@ use cairn_model::rules::{format, repository};
 use super::repositories::{self, Sighting};
 use super::{catalogs, maintenance, restore, write};
 use crate::apply::{Apply, event, save, task};
-use crate::error::{ApplyError, ignore_refusal};
+use crate::error::{ApplyError, ignore_refusal, limit_reached};
 use crate::rows::feed::Change;
 use crate::rows::volume::backups::{access, awaited, can_leave, is_covered, live_task, status, task_name};
 use crate::rows::volume::{companions, find, of_owner};
@@ -29,7 +29,7 @@ pub(crate) fn run(apply: &mut Apply<'_>, request: &RunBackup) -> Result<RunBacku
     backup::check_request(request, apply.head.format)?;
     if !rows::task::may_create(&apply.head) {
         let limit = rows::task::live_max(&apply.head);
-        return Err(Reject::LimitReached { what: frozen::limit::UNENDED_TASKS.into(), limit }.into());
+        return limit_reached(frozen::limit::UNENDED_TASKS, limit);
     }
     let Some((policy, run_as)) = access(&apply.rows, request)? else {
         return Err(RefusalDetail::NoBackupPolicy { job: backup::job_of(backup::source(request)) }.into());

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{
@@ -18,7 +18,7 @@ use cairn_model::rules::volume::{check_name, owner_prefix};
 
 use super::{orders, places, settle};
 use crate::apply::{Apply, event, service};
-use crate::error::{ApplyError, conflict};
+use crate::error::{ApplyError, conflict, not_found};
 use crate::rows::feed::Change;
 use crate::rows::volume::copies::{of_volume, understands, work_row};
 use crate::rows::volume::{all, borrow, find, find_any, guards, is_stranded};
@@ -208,7 +208,7 @@ pub(crate) fn report(apply: &mut Apply<'_>, report: &ReportVolumes) -> Result<Re
     check_report(report)?;
     let worker = report.worker;
     if !member::is_live(&apply.rows, NodeId(worker))? {
-        return Err(Reject::NotFound(frozen::noun::member(worker)).into());
+        return not_found(frozen::noun::member(worker));
     }
     if let Some(inventory) = &report.inventory {
         take_inventory(apply, worker, inventory)?;

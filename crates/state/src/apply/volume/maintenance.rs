@@ -3,7 +3,7 @@
 //! A repository has at most one such task, and none during a restore: a restore that begins stops it. Backups go on
 //! meanwhile, and wait only while restic holds its exclusive lock.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
 use cairn_model::limits::MAINTAINED_VOLUMES_MAX;
 use cairn_model::proto::v1::exit::Reason;
@@ -20,7 +20,7 @@ use super::backups::{failure, timeout_ms};
 use super::catalogs;
 use super::repositories::{of_namespace, store_maintenance};
 use crate::apply::{Apply, event, task};
-use crate::error::{ApplyError, catch, ignore_refusal};
+use crate::error::{ApplyError, catch, ignore_refusal, limit_reached};
 use crate::rows::volume::backups::{is_running, live_task, task_name};
 use crate::rows::volume::repositories::{self, is_same, live_maintenance, live_restores, maintainer, maintenance};
 use crate::rows::volume::{all, find, of_owner};
@@ -32,7 +32,7 @@ pub(crate) fn run(apply: &mut Apply<'_>, request: &MaintainRepository) -> Result
     check_request(request)?;
     if !rows::task::may_create(&apply.head) {
         let limit = rows::task::live_max(&apply.head);
-        return Err(Reject::LimitReached { what: frozen::limit::UNENDED_TASKS.into(), limit }.into());
+        return limit_reached(frozen::limit::UNENDED_TASKS, limit);
     }
     let owner = &request.owner;
     let Some(volume) = of_owner(&apply.rows, owner)? else {

@@ -8,7 +8,9 @@
 //!                                     └───(failed, stalled, cancelled)───► source: active ──────────────► discard
 //! ```
 
-use cairn_model::error::{Fault, Reject};
+use std::time::Duration;
+
+use cairn_model::error::Fault;
 use cairn_model::ids::{NodeId, TaskId};
 use cairn_model::limits::{MOVE_PATIENCE, ORDERS_KEPT};
 use cairn_model::proto::v1::volume_order::Verb;
@@ -19,11 +21,10 @@ use cairn_model::rules::format;
 use cairn_model::rules::volume::orders::check_order;
 use cairn_model::table::Read;
 use cairn_model::time::ClusterTime;
-use std::time::Duration;
 
 use super::{draw_token, settle};
 use crate::apply::{Apply, event, job, older, service, task};
-use crate::error::{ApplyError, conflict, ignore_refusal, invalid};
+use crate::error::{ApplyError, conflict, ignore_refusal, invalid, not_found};
 use crate::rows;
 use crate::rows::network::allocation;
 use crate::rows::volume::group::Group;
@@ -45,11 +46,7 @@ pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Orde
     }
     let is_instance = has_moves && name.contains('/');
     let Some(mut volume) = of_owner(&apply.rows, name)?.filter(|volume| volume.place.is_some() == is_instance) else {
-        return Err(Reject::NotFound(format!(
-            "{} {name}",
-            if is_instance { frozen::noun::VOLUME_OF } else { frozen::noun::VM }
-        ))
-        .into());
+        return not_found(format!("{} {name}", if is_instance { frozen::noun::VOLUME_OF } else { frozen::noun::VM }));
     };
     if volume.orders.iter().chain(&volume.finished).any(|known| known.id == id) {
         return Ok(OrderVolumeReply { is_queued: true });

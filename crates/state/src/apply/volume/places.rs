@@ -2,7 +2,7 @@
 //!
 //! Only an operator deletes one. A job of the same name finds it again, also after the job was removed.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::ids::TaskId;
 use cairn_model::proto::v1::volume_order::Verb;
 use cairn_model::proto::v1::{DeleteVolume, DeleteVolumeReply, Task, Volume};
@@ -11,7 +11,7 @@ use cairn_model::rules::volume::owner_prefix;
 
 use super::{bury, draw_token, write};
 use crate::apply::{Apply, event, task};
-use crate::error::{ApplyError, conflict, ignore_refusal};
+use crate::error::{ApplyError, conflict, ignore_refusal, not_found};
 use crate::rows::volume::places::{is_full, of_place};
 use crate::rows::volume::{borrow, find};
 use crate::rows::{self, calendar, job, namespace, service};
@@ -92,7 +92,7 @@ pub(super) fn for_orphan(apply: &Apply<'_>, name: &str, worker: u64) -> Result<R
 pub(crate) fn delete(apply: &mut Apply<'_>, request: &DeleteVolume) -> Result<DeleteVolumeReply, ApplyError> {
     let name = &request.name;
     let Some(volume) = find(&apply.rows, name)? else {
-        return Err(Reject::NotFound(frozen::noun::volume(name)).into());
+        return not_found(frozen::noun::volume(name));
     };
     let refuse = |why: String| conflict(frozen::volume::conflict(name, &why));
     let job = volume.job.clone();

@@ -39,7 +39,7 @@ use super::run::{
 use super::{kept, overflow};
 use crate::apply::{Apply, older};
 use crate::command::{self, is_put_off, refusal};
-use crate::error::{ApplyError, catch};
+use crate::error::{ApplyError, catch, limit_reached, not_found};
 use crate::rows::workflow::{find, has_entry, tail};
 use crate::rows::{self, task};
 use crate::schema::{RunKey, TASK_WAITERS, TaskWaiterKey};
@@ -348,9 +348,7 @@ fn start_child(
         permitted?;
     }
     if run.children.len() >= RUN_CHILDREN_MAX {
-        return Err(
-            Reject::LimitReached { what: frozen::limit::AWAITED_RUNS.into(), limit: RUN_CHILDREN_MAX as u64 }.into()
-        );
+        return limit_reached(frozen::limit::AWAITED_RUNS, RUN_CHILDREN_MAX as u64);
     }
     let may_repeat = apply.has(format::CHILD_RESULTS) && (run.resets > 0 || run.salt > 0);
     let new = Run {
@@ -406,9 +404,7 @@ pub(super) fn start_task(
     user: &str,
 ) -> Result<Outcome, ApplyError> {
     if count_pending(run, Kind::Task) >= RUN_CHILDREN_MAX {
-        return Err(
-            Reject::LimitReached { what: frozen::limit::AWAITED_TASKS.into(), limit: RUN_CHILDREN_MAX as u64 }.into()
-        );
+        return limit_reached(frozen::limit::AWAITED_TASKS, RUN_CHILDREN_MAX as u64);
     }
     let no_task = || Reject::Invalid { field: "task".into(), why: frozen::run::SUBMITS_NO_TASK.into() };
     if !v1::Command::decode(command.clone()).is_ok_and(|it| matches!(it.kind, Some(Command::SubmitWith(_)))) {
@@ -420,7 +416,7 @@ pub(super) fn start_task(
     };
     // With `once`, it may be an earlier task.
     match task::find(&apply.rows, TaskId(submitted.id))? {
-        None => Err(Reject::NotFound(frozen::noun::task(submitted.id)).into()),
+        None => not_found(frozen::noun::task(submitted.id)),
         Some(task) if task::is_ended(&task) => Ok(Outcome::Answer(entry(record, Kind::Task, &result_of(&task), ""))),
         Some(task) => Ok(Outcome::Task(TaskId(task.id))),
     }

@@ -15,7 +15,7 @@ use super::{object, quarantine, settings};
 use crate::apply::Apply;
 use crate::apply::namespace::{self, account};
 use crate::apply::service::gate;
-use crate::error::{ApplyError, conflict};
+use crate::error::{ApplyError, conflict, limit_reached, not_found};
 use crate::rows::namespace::store;
 use crate::rows::workflow::host::{Newest, find, served_row, versions};
 use crate::rows::{self, calendar};
@@ -104,7 +104,7 @@ pub(crate) fn keep_host(apply: &mut Apply<'_>, keep: &KeepHost, user: &str) -> R
         }
         // Runs need calendar time, which a new cluster does not have at once.
         None if keep.serves.is_empty() && keep.member == 0 || keep.leaves || calendar::now(&apply.head).is_none() => {
-            Err(Reject::NotFound(name).into())
+            not_found(name)
         }
         None => register(apply, keep, user, protocol).map(|()| reply),
     }
@@ -173,14 +173,14 @@ fn register(apply: &mut Apply<'_>, keep: &KeepHost, user: &str, protocol: u32) -
         object::check_hosted(&apply.rows, keep)?;
     }
     if RUN_HOSTS.all().count(&apply.rows, RUN_HOSTS_MAX)? >= RUN_HOSTS_MAX {
-        return Err(Reject::LimitReached { what: frozen::limit::HOSTS.into(), limit: RUN_HOSTS_MAX as u64 }.into());
+        return limit_reached(frozen::limit::HOSTS, RUN_HOSTS_MAX as u64);
     }
     let mut new = 0;
     for Served { workflow, version } in &serves {
         new += u64::from(served_row(&apply.rows, WorkflowVersion::of_any_host(workflow, *version))?.is_none());
     }
     if apply.head.workflows + new > WORKFLOWS_MAX {
-        return Err(Reject::LimitReached { what: frozen::limit::WORKFLOW_VERSIONS.into(), limit: WORKFLOWS_MAX }.into());
+        return limit_reached(frozen::limit::WORKFLOW_VERSIONS, WORKFLOWS_MAX);
     }
     let is_counted = member == 0 && apply.has(format::CONTAINMENT);
     let namespace = if is_counted { namespace::of_host(apply, user)? } else { String::new() };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::limits::{RUN_CHILDREN_MAX, RUN_RECORDS_MAX, RUN_TIMERS_MAX, TURN_RUNS_MAX};
 use cairn_model::proto::v1::run_entry::Kind;
 use cairn_model::proto::v1::run_record::Kind as Said;
@@ -23,7 +23,7 @@ use super::run::{
 };
 use super::{host, object, overflow, quarantine, signal, space};
 use crate::apply::Apply;
-use crate::error::ApplyError;
+use crate::error::{ApplyError, not_found};
 use crate::rows::workflow::{self, tail};
 use crate::rows::{self, calendar, damage};
 use crate::schema::{EntryKey, RUN_ENTRIES, RUN_TIMERS, RUNS, RunKey, TimerKey};
@@ -33,7 +33,7 @@ pub(crate) fn record(apply: &mut Apply<'_>, request: &RecordRuns, user: &str) ->
     let Some(host) =
         rows::workflow::host::find(&apply.rows, request.host)?.filter(|host| !host.gone && host.user == user)
     else {
-        return Err(Reject::NotFound(frozen::noun::host(request.host)).into());
+        return not_found(frozen::noun::host(request.host));
     };
     let mut names = request.records.iter().filter_map(|record| record.run.as_ref());
     if is_durable(apply)

@@ -6,14 +6,14 @@ use cairn_model::rules::service::release::{self, Target};
 use cairn_model::table::Read;
 
 use super::{find, spec};
-use crate::error::{ApplyError, conflict};
+use crate::error::{ApplyError, conflict, not_found};
 use crate::schema::JOB_VERSIONS;
 use crate::wording::frozen;
 
 /// What a revert would put.
 pub(crate) fn revert_target(rows: &impl Read, request: &RevertJob) -> Result<Target, ApplyError> {
     let name = &request.name;
-    let Some(job) = find(rows, name)? else { return Err(Reject::NotFound(frozen::noun::job(name)).into()) };
+    let Some(job) = find(rows, name)? else { return not_found(frozen::noun::job(name)) };
     let is_service = spec(rows, &job)?.service.is_some();
     let target = release::revert_target(&job, &JOB_VERSIONS.under(name).values(rows)?, request.version)
         .map_err(Reject::Conflict)?;

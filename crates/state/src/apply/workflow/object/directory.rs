@@ -3,7 +3,7 @@
 //! `DurableServices` has a row for each deployment of a service, and under version 0 a copy of the one that gets new
 //! calls. A service of Rust hosts has only that row.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::limits::DEPLOYMENTS_MAX;
 use cairn_model::proto::v1::change_deployment::Change;
 use cairn_model::proto::v1::{
@@ -16,7 +16,7 @@ use super::{attempt, counters_mut, edit, jobs, names};
 use crate::apply::Apply;
 use crate::apply::workflow::host;
 use crate::apply::workflow::run::{self, has_large_runs, take_listed};
-use crate::error::{ApplyError, catch, conflict, invalid};
+use crate::error::{ApplyError, catch, conflict, invalid, limit_reached, not_found};
 use crate::rows::namespace::{self, store};
 use crate::rows::workflow::object::directory::{all, deployment, first_run, is_current, service, service_at, shown};
 use crate::rows::workflow::object::{self, counters};
@@ -65,10 +65,10 @@ pub(super) fn put(
     services: &[DurableService],
 ) -> Result<Deployment, ApplyError> {
     if namespace::find(&apply.rows, &new.namespace)?.is_none() {
-        return Err(Reject::NotFound(frozen::noun::namespace(&new.namespace)).into());
+        return not_found(frozen::noun::namespace(&new.namespace));
     }
     if !new.role.is_empty() && !apply.auth.has_role(&new.role) {
-        return Err(Reject::NotFound(frozen::noun::role(&new.role)).into());
+        return not_found(frozen::noun::role(&new.role));
     }
     for service in services {
         names::check(apply, service, &new)?;
@@ -85,7 +85,7 @@ pub(super) fn put(
     (new.id, new.added_at_ms) = match &old {
         Some(old) => (old.id, old.added_at_ms),
         None if counters(&apply.head).deployments >= DEPLOYMENTS_MAX => {
-            return Err(Reject::LimitReached { what: "deployments".into(), limit: DEPLOYMENTS_MAX.into() }.into());
+            return limit_reached("deployments", DEPLOYMENTS_MAX.into());
         }
         None => {
             let now = calendar::now(&apply.head).unwrap_or_default().0;
@@ -146,7 +146,7 @@ fn remove_asked(
     &RemoveDeployment { id, force }: &RemoveDeployment,
 ) -> Result<ChangeDeploymentReply, ApplyError> {
     let Some(old) = deployment(&apply.rows, id)? else {
-        return Err(Reject::NotFound(frozen::noun::deployment(id)).into());
+        return not_found(frozen::noun::deployment(id));
     };
     jobs::check_removal(apply, &old)?;
     if !force && let Some(run) = first_run(&apply.rows, id)? {

@@ -8,7 +8,7 @@ use cairn_model::table::Read;
 
 use super::{names, store};
 use crate::apply::Apply;
-use crate::error::ApplyError;
+use crate::error::{ApplyError, not_found};
 use crate::rows::workflow::object::{self, counters};
 use crate::rows::workflow::{find, settings};
 use crate::rows::{self, damage};
@@ -18,7 +18,7 @@ use crate::wording::frozen;
 pub(super) fn set(apply: &mut Apply<'_>, asked: &SetObjectState) -> Result<ChangeDeploymentReply, ApplyError> {
     let SetObjectState { service, key, name, value } = asked;
     if object::service(&apply.rows, service)?.is_none_or(|it| it.kind() != durable_service::Kind::Object) {
-        return Err(Reject::NotFound(frozen::noun::object(service)).into());
+        return not_found(frozen::noun::object(service));
     }
     let object = Object { service, key };
     let one = DeleteObjects { service: service.clone(), key: Some(key.clone()) };

@@ -1,7 +1,7 @@
 //! Who may take the name of a service. It belongs to a namespace while a deployment has it, and afterwards for as long
 //! as it has state or runs, which the next owner could read.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::limits::SERVICE_NAMES_MAX;
 use cairn_model::proto::v1::durable_service::Kind;
 use cairn_model::proto::v1::{Deployment, DurableService, NamespacePermission, WorkflowRow};
@@ -14,7 +14,7 @@ use super::counters_mut;
 use crate::apply::Apply;
 use crate::apply::namespace::account;
 use crate::apply::workflow::{host, settings};
-use crate::error::{ApplyError, conflict};
+use crate::error::{ApplyError, conflict, limit_reached};
 use crate::rows::namespace::account::Delta;
 use crate::rows::namespace::{self, store};
 use crate::rows::workflow::object::counters;
@@ -54,9 +54,7 @@ pub(super) fn check(apply: &Apply<'_>, new: &DurableService, taker: &Deployment)
         }
         Some(old) if old.kind != new.kind => frozen::object::kind_differs(kind_name(old.kind()), kind_name(new.kind())),
         _ if row.namespace.is_empty() && counters(&apply.head).names >= SERVICE_NAMES_MAX => {
-            return Err(
-                Reject::LimitReached { what: frozen::limit::SERVICE_NAMES.into(), limit: SERVICE_NAMES_MAX }.into()
-            );
+            return limit_reached(frozen::limit::SERVICE_NAMES, SERVICE_NAMES_MAX);
         }
         _ => return Ok(()),
     };

@@ -25,7 +25,7 @@ use crate::apply::workflow::effect::{self, Outcome};
 use crate::apply::workflow::run::{append, derived_key, has_large_runs, put, take, value_max};
 use crate::apply::workflow::{cancel, retention, signal};
 use crate::command::is_put_off;
-use crate::error::{ApplyError, catch, invalid};
+use crate::error::{ApplyError, catch, invalid, limit_reached};
 use crate::rows::auth::Auth;
 use crate::rows::namespace::account::Growth;
 use crate::rows::workflow::object::{self, ALREADY_INVOKED, code_of};
@@ -210,8 +210,7 @@ fn call(
         };
     }
     if !call.is_send && run.children.len() >= RUN_CHILDREN_MAX && !is_unlimited(apply, run) {
-        let what = frozen::limit::AWAITED_RUNS.into();
-        return Err(Reject::LimitReached { what, limit: RUN_CHILDREN_MAX as u64 }.into());
+        return limit_reached(frozen::limit::AWAITED_RUNS, RUN_CHILDREN_MAX as u64);
     }
     if let Err(reject) = check_invoke_within(&asked, value_max(apply)) {
         return refuse(reject);

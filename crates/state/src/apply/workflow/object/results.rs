@@ -15,7 +15,7 @@ use crate::apply::Apply;
 use crate::apply::namespace::account;
 use crate::apply::workflow::overflow;
 use crate::apply::workflow::run::{append_result, has_large_runs, put, take};
-use crate::error::ApplyError;
+use crate::error::{ApplyError, limit_reached};
 use crate::rows::calendar;
 use crate::rows::namespace::account::Delta;
 use crate::rows::workflow::find;
@@ -120,8 +120,7 @@ pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -
     }
     // A promise that was deleted since must not give a new waiter its old value.
     if UNANSWERED.contains(&apply.rows, topic)? || live >= WAITERS_MAX && !counts_runs {
-        let what = frozen::limit::WAITERS.into();
-        return Err(Reject::LimitReached { what, limit: WAITERS_MAX as u64 }.into());
+        return limit_reached(frozen::limit::WAITERS, WAITERS_MAX as u64);
     }
     Ok(WAITERS.put(&mut apply.rows, WaiterKey { topic: TopicRef(topic), run: run.number, call }, &own)?)
 }

@@ -1,7 +1,7 @@
 //! Keeps one deployment's flood of calls or commands from stopping all runs. The last twentieth of the bounds on live runs
 //! and their journals is for services that have little.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::limits::{RUNS_BYTES_MAX, RUNS_LIVE_MAX, SERVICE_SHARE_BYTES, SERVICE_SHARE_CALLS};
 use cairn_model::proto::v1::Run;
 use cairn_model::rules::workflow::is_ended;
@@ -10,7 +10,7 @@ use cairn_model::rules::workflow::object::is_deployed;
 use super::invocation;
 use crate::apply::Apply;
 use crate::apply::workflow::settings;
-use crate::error::ApplyError;
+use crate::error::{ApplyError, limit_reached};
 use crate::rows;
 use crate::wording::frozen;
 
@@ -44,5 +44,5 @@ pub(super) fn check(apply: &Apply<'_>, service: &str, is_new: bool) -> Result<()
         row if lacks_runs && row.calls >= SERVICE_SHARE_CALLS => ("calls", SERVICE_SHARE_CALLS),
         _ => return Ok(()),
     };
-    Err(Reject::LimitReached { what: frozen::limit::share_of_service(what, service), limit }.into())
+    limit_reached(frozen::limit::share_of_service(what, service), limit)
 }

@@ -1,6 +1,6 @@
 //! An object's state and its promises. An object without either has no row.
 
-use cairn_model::error::{Fault, Reject};
+use cairn_model::error::Fault;
 use cairn_model::limits::{OBJECT_BYTES_MAX, OBJECT_ENTRIES_MAX, OBJECTS_BYTES_MAX};
 use cairn_model::proto::v1::{CallOutcome, ObjectSize};
 
@@ -8,7 +8,7 @@ use super::counters_mut;
 use crate::apply::Apply;
 use crate::apply::namespace::account;
 use crate::apply::workflow::run;
-use crate::error::{ApplyError, ignore_refusal};
+use crate::error::{ApplyError, ignore_refusal, invalid, limit_reached};
 use crate::rows;
 use crate::rows::namespace::account::{Delta, Growth};
 use crate::rows::workflow::object::counters;
@@ -98,9 +98,9 @@ fn resize(apply: &mut Apply<'_>, object: Object<'_>, old: ObjectSize, new: Objec
     if grows && let Some((what, wanted, limit)) = bounds.into_iter().find(|(_, wanted, limit)| wanted > limit) {
         // A call that waited would hold its object, and so keep out the calls that make room.
         if run::has_large_runs(apply) {
-            return Err(Reject::Invalid { field: what.into(), why: frozen::limit::at_most(wanted, limit) }.into());
+            return invalid(what, frozen::limit::at_most(wanted, limit));
         }
-        return Err(Reject::LimitReached { what: what.into(), limit }.into());
+        return limit_reached(what, limit);
     }
     let bytes = new.bytes.abs_diff(old.bytes);
     if grows {
