@@ -99,6 +99,7 @@ pub(crate) fn register(apply: &mut Apply<'_>, request: &v1::RegisterWorker) -> R
 
 pub(crate) fn renew(apply: &mut Apply<'_>, request: &v1::RenewWorker) -> Result<v1::WorkerLease, ApplyError> {
     let mut worker = under_lease(apply, NodeId(request.worker), Some(request.epoch))?;
+    // A member that was paused forwards old renewals, perhaps after their worker has died.
     if (1..worker.renewal).contains(&request.number) {
         return conflict(frozen::task::later_renewal(worker.id));
     }

@@ -187,7 +187,7 @@ pub fn all(rows: &impl Read) -> Result<Vec<Job>, Fault> {
 /// Whether the job that is stored, if any, may become `spec`.
 ///
 /// # Errors
-/// The database failed.
+/// The change is refused, or the database failed.
 pub fn check_change(head: &v1::Head, rows: &impl Read, spec: &JobSpec) -> Result<(), ApplyError> {
     let found = find(rows, &spec.name)?;
     let before = found.as_ref().map(|job| self::spec(rows, job)).transpose()?;

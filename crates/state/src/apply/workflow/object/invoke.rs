@@ -23,7 +23,7 @@ use crate::apply::workflow::change::{check_live, create};
 use crate::apply::workflow::end::end;
 use crate::apply::workflow::run::{append, clear_timers, has_large_runs, put, set_timer, take_listed};
 use crate::apply::workflow::{host, quarantine, retention, settings};
-use crate::error::{ApplyError, conflict, invalid};
+use crate::error::{ApplyError, catch, conflict, invalid};
 use crate::rows::namespace::account::{self, Growth};
 use crate::rows::workflow::find;
 use crate::rows::workflow::object::{CANCELLED, is_admitted};
@@ -120,8 +120,8 @@ pub(super) fn invoke(
     if find(&apply.rows, &name, &run_id)?.is_some() {
         return conflict(frozen::object::run_exists(&name, &run_id));
     }
-    // Released members check these before they make room, and report them afterwards.
-    let has_room = check_room(apply, &name, !once.is_empty());
+    // The check sees the state before room is made, but a refusal of `make_room` comes first.
+    let has_room = catch(check_room(apply, &name, !once.is_empty()))?;
     retention::make_room(apply, &name, Growth::Run(call.encoded_len() as u64))?;
     has_room?;
     check_live(apply)?;
