@@ -5,16 +5,18 @@ use cairn_model::table::Table;
 
 use crate::storage::{Plain, Proto, TableOf, key};
 
-/// The number of each namespace's newest deploy.
-pub(crate) const DEPLOY_COUNTS: TableOf<&str, Plain<u64>> = TableOf::tagged(Table::Deploys, b'c');
-/// The deploys that have not ended. They are apart, because the leader polls them.
-pub(crate) const OPEN_DEPLOYS: TableOf<DeployKey, Proto<Deploy>> = TableOf::tagged(Table::Deploys, b'o');
-/// The other deploys.
-pub(crate) const ENDED_DEPLOYS: TableOf<DeployKey, Proto<Deploy>> = TableOf::tagged(Table::Deploys, b'e');
-/// The replies to commands that must take effect once.
-pub(crate) const RECEIPTS: TableOf<ReceiptKey, Proto<Receipt>> = TableOf::tagged(Table::Receipts, b'r');
-/// The same, the oldest first.
-pub(crate) const RECEIPT_AGES: TableOf<ReceiptAgeKey, ()> = TableOf::tagged(Table::Receipts, b'a');
+kinds! {
+    /// The number of each namespace's newest deploy.
+    pub(crate) const DEPLOY_COUNTS: TableOf<&str, Plain<u64>> = TableOf::tagged(Table::Deploys, b'c');
+    /// The deploys that have not ended. They are apart, because the leader polls them.
+    pub(crate) const OPEN_DEPLOYS: TableOf<DeployKey, Proto<Deploy>> = TableOf::tagged(Table::Deploys, b'o');
+    /// The other deploys.
+    pub(crate) const ENDED_DEPLOYS: TableOf<DeployKey, Proto<Deploy>> = TableOf::tagged(Table::Deploys, b'e');
+    /// The replies to commands that must take effect once.
+    pub(crate) const RECEIPTS: TableOf<ReceiptKey, Proto<Receipt>> = TableOf::tagged(Table::Receipts, b'r');
+    /// The same, the oldest first.
+    pub(crate) const RECEIPT_AGES: TableOf<ReceiptAgeKey, ()> = TableOf::tagged(Table::Receipts, b'a');
+}
 
 key! {
     /// A deploy of a namespace.

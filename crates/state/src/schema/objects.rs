@@ -12,38 +12,41 @@ use cairn_model::table::Table;
 use super::runs::RunKey;
 use crate::storage::{Codec, Decode, Encode, KeyBytes, Malformed, Proto, TableOf, key};
 
-/// Deployments by id.
-pub const DEPLOYMENTS: TableOf<u32, Proto<Deployment>> = TableOf::new(Table::Deployments);
-/// The handlers of each service in each of its deployments.
-pub(crate) const DURABLE_SERVICES: TableOf<ServiceKey, Proto<DurableService>> = TableOf::new(Table::DurableServices);
-/// The live runs of each deployment.
-pub(crate) const PINNED_RUNS: TableOf<PinKey, RunKey> = TableOf::tagged(Table::Invocations, b'd');
-/// The changes of deployments whose runs have not all been notified, each with the last run that was.
-pub(crate) const NOTICES: TableOf<NoticeKey, PinKey> = TableOf::tagged(Table::Invocations, b'r');
-
-/// The rows of the next four kinds together, for finding the objects that have any.
+/// The rows of the four kinds in the table of objects, for finding the objects that have any.
 pub(crate) const OBJECT_ROWS: TableOf<ObjectRowKey, ()> = TableOf::new(Table::Objects);
-/// The size of each object that has state or promises.
-pub(crate) const OBJECT_SIZES: TableOf<SizeKey, Proto<ObjectSize>> = TableOf::new(Table::Objects);
-/// The completed promises of objects.
-pub(crate) const OBJECT_PROMISES: TableOf<PromiseKey, Proto<CallOutcome>> = TableOf::new(Table::Objects);
-/// The exclusive calls of each object, in the order in which they get it.
-pub(crate) const OBJECT_QUEUES: TableOf<QueueKey, RunKey> = TableOf::new(Table::Objects);
-/// The values of objects.
-pub(crate) const OBJECT_STATES: TableOf<StateKey, Vec<u8>> = TableOf::new(Table::Objects);
 
-/// Invocations by id.
-pub(crate) const INVOCATIONS: TableOf<&[u8], Proto<InvocationRow>> = TableOf::tagged(Table::Invocations, b'i');
-/// Invocation ids, by the hash of their handler and idempotency key.
-pub(crate) const IDEMPOTENCY_KEYS: TableOf<Topic, Vec<u8>> = TableOf::tagged(Table::Invocations, b'k');
-/// The ids of the invocations whose results are kept, in the order in which those expire.
-pub(crate) const KEPT_RESULTS: TableOf<KeptResultKey, Vec<u8>> = TableOf::tagged(Table::Invocations, b'e');
-/// The calls that wait for each topic.
-pub(crate) const WAITERS: TableOf<WaiterKey, RunKey> = TableOf::tagged(Table::Invocations, b'w');
-/// The topics whose waiters are not all answered, each with the run that has ended. A promise has an empty run.
-pub(crate) const UNANSWERED: TableOf<&[u8], Proto<Run>> = TableOf::tagged(Table::Invocations, b'a');
-/// The outcome that the waiters of each topic in [`UNANSWERED`] get.
-pub(crate) const UNANSWERED_OUTCOMES: TableOf<&[u8], Proto<CallOutcome>> = TableOf::tagged(Table::Invocations, b'o');
+kinds! {
+    /// Deployments by id.
+    pub const DEPLOYMENTS: TableOf<u32, Proto<Deployment>> = TableOf::new(Table::Deployments);
+    /// The handlers of each service in each of its deployments.
+    pub(crate) const DURABLE_SERVICES: TableOf<ServiceKey, Proto<DurableService>> = TableOf::new(Table::DurableServices);
+    /// The live runs of each deployment.
+    pub(crate) const PINNED_RUNS: TableOf<PinKey, RunKey> = TableOf::tagged(Table::Invocations, b'd');
+    /// The changes of deployments whose runs have not all been notified, each with the last run that was.
+    pub(crate) const NOTICES: TableOf<NoticeKey, PinKey> = TableOf::tagged(Table::Invocations, b'r');
+
+    /// The size of each object that has state or promises.
+    pub(crate) const OBJECT_SIZES: TableOf<SizeKey, Proto<ObjectSize>> = TableOf::new(Table::Objects);
+    /// The completed promises of objects.
+    pub(crate) const OBJECT_PROMISES: TableOf<PromiseKey, Proto<CallOutcome>> = TableOf::new(Table::Objects);
+    /// The exclusive calls of each object, in the order in which they get it.
+    pub(crate) const OBJECT_QUEUES: TableOf<QueueKey, RunKey> = TableOf::new(Table::Objects);
+    /// The values of objects.
+    pub(crate) const OBJECT_STATES: TableOf<StateKey, Vec<u8>> = TableOf::new(Table::Objects);
+
+    /// Invocations by id.
+    pub(crate) const INVOCATIONS: TableOf<&[u8], Proto<InvocationRow>> = TableOf::tagged(Table::Invocations, b'i');
+    /// Invocation ids, by the hash of their handler and idempotency key.
+    pub(crate) const IDEMPOTENCY_KEYS: TableOf<Topic, Vec<u8>> = TableOf::tagged(Table::Invocations, b'k');
+    /// The ids of the invocations whose results are kept, in the order in which those expire.
+    pub(crate) const KEPT_RESULTS: TableOf<KeptResultKey, Vec<u8>> = TableOf::tagged(Table::Invocations, b'e');
+    /// The calls that wait for each topic.
+    pub(crate) const WAITERS: TableOf<WaiterKey, RunKey> = TableOf::tagged(Table::Invocations, b'w');
+    /// The topics whose waiters are not all answered, each with the run that has ended. A promise has an empty run.
+    pub(crate) const UNANSWERED: TableOf<&[u8], Proto<Run>> = TableOf::tagged(Table::Invocations, b'a');
+    /// The outcome that the waiters of each topic in [`UNANSWERED`] get.
+    pub(crate) const UNANSWERED_OUTCOMES: TableOf<&[u8], Proto<CallOutcome>> = TableOf::tagged(Table::Invocations, b'o');
+}
 
 /// An invocation's id, or a hash of that size.
 pub(crate) type Topic = [u8; ID_BYTES];

@@ -9,71 +9,74 @@ use cairn_model::table::Table;
 
 use crate::storage::{Codec, Compound, Decode, Encode, Key, KeyBytes, Malformed, Plain, Proto, TableOf, key};
 
-/// The settings and counters of each workflow or durable service.
-pub const WORKFLOWS: TableOf<&str, Proto<WorkflowRow>> = TableOf::new(Table::Workflows);
 /// The live runs, and the ended ones that are retained.
 pub const RUNS: TableOf<&RunKey, Proto<Run>> = TableOf::new(Table::Runs);
-/// The journals of runs.
-pub(crate) const RUN_ENTRIES: TableOf<EntryKey, Proto<RunEntry>> = TableOf::new(Table::RunEntries);
 
-/// Workflow hosts by id.
-pub(crate) const RUN_HOSTS: TableOf<u64, Proto<RunHost>> = TableOf::new(Table::RunHosts);
-/// The versions that were ever served. Each row is under host 0, in front of the version's [`SERVING_HOSTS`].
-pub(crate) const SERVED_VERSIONS: TableOf<ServedKey, Proto<ServedRow>> = TableOf::new(Table::Served);
-/// The hosts that serve a version, each with the newest protocol that it speaks.
-pub(crate) const SERVING_HOSTS: TableOf<ServedKey, HostProtocol> = TableOf::new(Table::Served);
-/// How many more runs of a workflow a host takes. Without a row it takes any number.
-pub(crate) const HOST_ROOMS: TableOf<RoomKey, Plain<u32>> = TableOf::tagged(Table::RunIndexes, 18);
+kinds! {
+    /// The settings and counters of each workflow or durable service.
+    pub const WORKFLOWS: TableOf<&str, Proto<WorkflowRow>> = TableOf::new(Table::Workflows);
+    /// The journals of runs.
+    pub(crate) const RUN_ENTRIES: TableOf<EntryKey, Proto<RunEntry>> = TableOf::new(Table::RunEntries);
 
-// These indexes follow from a run's row.
+    /// Workflow hosts by id.
+    pub(crate) const RUN_HOSTS: TableOf<u64, Proto<RunHost>> = TableOf::new(Table::RunHosts);
+    /// The versions that were ever served. Each row is under host 0, in front of the version's [`SERVING_HOSTS`].
+    pub(crate) const SERVED_VERSIONS: TableOf<ServedKey, Proto<ServedRow>> = TableOf::new(Table::Served);
+    /// The hosts that serve a version, each with the newest protocol that it speaks.
+    pub(crate) const SERVING_HOSTS: TableOf<ServedKey, HostProtocol> = TableOf::new(Table::Served);
+    /// How many more runs of a workflow a host takes. Without a row it takes any number.
+    pub(crate) const HOST_ROOMS: TableOf<RoomKey, Plain<u32>> = TableOf::tagged(Table::RunIndexes, 18);
 
-/// The runs that are assigned to each host.
-pub(crate) const RUNS_HOSTED: TableOf<HostedKey, RunKey> = TableOf::new(Table::RunsHosted);
-/// The runs that have waited for a host since an earlier format than 10.
-pub(crate) const RUNS_WAITING: TableOf<WaitingKey, RunKey> = TableOf::new(Table::RunsWaiting);
-/// The runs that wait for a host with room, in the order in which they became due.
-pub(crate) const DUE_RUNS: TableOf<DueKey, RunKey> = TableOf::tagged(Table::RunIndexes, 17);
-/// The pending timers that runs' rows list.
-pub(crate) const RUN_TIMERS: TableOf<TimerKey, RunKey> = TableOf::new(Table::RunTimers);
-/// The ended runs that are not calls. Their time is a day before their deletion.
-pub(crate) const RUN_ENDS: RunsByTime = TableOf::new(Table::RunEnds);
-/// The ended runs that are calls. Their time is a day before their deletion.
-pub(crate) const CALL_ENDS: RunsByTime = TableOf::new(Table::CallEnds);
-/// The runs that cannot go on without an operator.
-pub(crate) const STUCK_RUNS: RunsByWorkflow = TableOf::tagged(Table::RunIndexes, 1);
-/// The runs whose last effect has to wait.
-pub(crate) const BLOCKED_RUNS: RunsByWorkflow = TableOf::tagged(Table::RunIndexes, 2);
-/// The runs beyond their workflow's limit of concurrent runs.
-pub(crate) const QUEUED_RUNS: RunsByWorkflow = TableOf::tagged(Table::RunIndexes, 3);
-/// The runs that may have caused the loss of a host.
-pub(crate) const SUSPECT_RUNS: TableOf<SuspectKey, RunKey> = TableOf::tagged(Table::RunIndexes, 4);
-/// The failed runs that operators are told of, by the time of their end.
-pub(crate) const FAILED_RUNS: RunsByTime = TableOf::tagged(Table::RunIndexes, 9);
-/// The runs whose step or deployment keeps failing.
-pub(crate) const RETRYING_RUNS: RunsByWorkflow = TableOf::tagged(Table::RunIndexes, 10);
-/// The ended runs that count against a namespace's quota.
-pub(crate) const CHARGED_RUNS: TableOf<ChargedKey, RunKey> = TableOf::tagged(Table::RunIndexes, 11);
+    // These indexes follow from a run's row.
 
-// These rows hold what a run's row does not.
+    /// The runs that are assigned to each host.
+    pub(crate) const RUNS_HOSTED: TableOf<HostedKey, RunKey> = TableOf::new(Table::RunsHosted);
+    /// The runs that have waited for a host since an earlier format than 10.
+    pub(crate) const RUNS_WAITING: TableOf<WaitingKey, RunKey> = TableOf::new(Table::RunsWaiting);
+    /// The runs that wait for a host with room, in the order in which they became due.
+    pub(crate) const DUE_RUNS: TableOf<DueKey, RunKey> = TableOf::tagged(Table::RunIndexes, 17);
+    /// The pending timers that runs' rows list.
+    pub(crate) const RUN_TIMERS: TableOf<TimerKey, RunKey> = TableOf::new(Table::RunTimers);
+    /// The ended runs that are not calls. Their time is a day before their deletion.
+    pub(crate) const RUN_ENDS: RunsByTime = TableOf::new(Table::RunEnds);
+    /// The ended runs that are calls. Their time is a day before their deletion.
+    pub(crate) const CALL_ENDS: RunsByTime = TableOf::new(Table::CallEnds);
+    /// The runs that cannot go on without an operator.
+    pub(crate) const STUCK_RUNS: RunsByWorkflow = TableOf::tagged(Table::RunIndexes, 1);
+    /// The runs whose last effect has to wait.
+    pub(crate) const BLOCKED_RUNS: RunsByWorkflow = TableOf::tagged(Table::RunIndexes, 2);
+    /// The runs beyond their workflow's limit of concurrent runs.
+    pub(crate) const QUEUED_RUNS: RunsByWorkflow = TableOf::tagged(Table::RunIndexes, 3);
+    /// The runs that may have caused the loss of a host.
+    pub(crate) const SUSPECT_RUNS: TableOf<SuspectKey, RunKey> = TableOf::tagged(Table::RunIndexes, 4);
+    /// The failed runs that operators are told of, by the time of their end.
+    pub(crate) const FAILED_RUNS: RunsByTime = TableOf::tagged(Table::RunIndexes, 9);
+    /// The runs whose step or deployment keeps failing.
+    pub(crate) const RETRYING_RUNS: RunsByWorkflow = TableOf::tagged(Table::RunIndexes, 10);
+    /// The ended runs that count against a namespace's quota.
+    pub(crate) const CHARGED_RUNS: TableOf<ChargedKey, RunKey> = TableOf::tagged(Table::RunIndexes, 11);
 
-/// The runs that a later command has to cancel, and whether by force.
-pub(crate) const CANCELLING_RUNS: TableOf<RunKey, Plain<bool>> = TableOf::tagged(Table::RunIndexes, 5);
-/// The calls that wait for each task.
-pub(crate) const TASK_WAITERS: TableOf<TaskWaiterKey, RunKey> = TableOf::tagged(Table::RunIndexes, 6);
-/// The hash of the signal that came with each idempotency key.
-pub(crate) const SIGNAL_KEYS: TableOf<SignalKey, Plain<[u8; 16]>> = TableOf::tagged(Table::RunIndexes, 7);
-/// The hashes of a run's idempotency keys, as a ring buffer.
-pub(crate) const SIGNAL_ORDER: TableOf<EntryKey, Plain<[u8; 16]>> = TableOf::tagged(Table::RunIndexes, 8);
-/// The timers that do not fit into their run's row.
-pub(crate) const EXTRA_TIMERS: TableOf<ExtraTimerKey, Proto<RunTimer>> = TableOf::tagged(Table::RunIndexes, 12);
-/// The children that do not fit into their parent's row, or that it has stopped waiting for.
-pub(crate) const EXTRA_CHILDREN: TableOf<ChildKey, RunKey> = TableOf::tagged(Table::RunIndexes, 13);
-/// The awaited promises that do not fit into their run's row.
-pub(crate) const EXTRA_PROMISES: TableOf<ExtraPromiseKey, ()> = TableOf::tagged(Table::RunIndexes, 14);
-/// The calls of the tasks that a run has stopped waiting for.
-pub(crate) const DROPPED_TASKS: TableOf<DroppedTaskKey, Proto<PendingCall>> = TableOf::tagged(Table::RunIndexes, 15);
-/// The results of children whose calls a reset has removed from the journal.
-pub(crate) const CHILD_RESULTS: TableOf<ChildResultKey, Proto<RunEntry>> = TableOf::tagged(Table::RunIndexes, 16);
+    // These rows hold what a run's row does not.
+
+    /// The runs that a later command has to cancel, and whether by force.
+    pub(crate) const CANCELLING_RUNS: TableOf<RunKey, Plain<bool>> = TableOf::tagged(Table::RunIndexes, 5);
+    /// The calls that wait for each task.
+    pub(crate) const TASK_WAITERS: TableOf<TaskWaiterKey, RunKey> = TableOf::tagged(Table::RunIndexes, 6);
+    /// The hash of the signal that came with each idempotency key.
+    pub(crate) const SIGNAL_KEYS: TableOf<SignalKey, Plain<[u8; 16]>> = TableOf::tagged(Table::RunIndexes, 7);
+    /// The hashes of a run's idempotency keys, as a ring buffer.
+    pub(crate) const SIGNAL_ORDER: TableOf<EntryKey, Plain<[u8; 16]>> = TableOf::tagged(Table::RunIndexes, 8);
+    /// The timers that do not fit into their run's row.
+    pub(crate) const EXTRA_TIMERS: TableOf<ExtraTimerKey, Proto<RunTimer>> = TableOf::tagged(Table::RunIndexes, 12);
+    /// The children that do not fit into their parent's row, or that it has stopped waiting for.
+    pub(crate) const EXTRA_CHILDREN: TableOf<ChildKey, RunKey> = TableOf::tagged(Table::RunIndexes, 13);
+    /// The awaited promises that do not fit into their run's row.
+    pub(crate) const EXTRA_PROMISES: TableOf<ExtraPromiseKey, ()> = TableOf::tagged(Table::RunIndexes, 14);
+    /// The calls of the tasks that a run has stopped waiting for.
+    pub(crate) const DROPPED_TASKS: TableOf<DroppedTaskKey, Proto<PendingCall>> = TableOf::tagged(Table::RunIndexes, 15);
+    /// The results of children whose calls a reset has removed from the journal.
+    pub(crate) const CHILD_RESULTS: TableOf<ChildResultKey, Proto<RunEntry>> = TableOf::tagged(Table::RunIndexes, 16);
+}
 
 /// An index that orders runs by a calendar time.
 pub(crate) type RunsByTime = TableOf<TimedRunKey, RunKey>;

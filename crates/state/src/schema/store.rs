@@ -13,26 +13,28 @@ use cairn_model::wire::Wire;
 
 use crate::storage::{Codec, Decode, Encode, Key, KeyBytes, Malformed, Proto, TableOf, key};
 
-/// Every change of a user's key that has not been swept.
-pub(crate) const VERSIONS: TableOf<Position, KeyValue> = TableOf::new(Table::Versions);
-/// The leases on keys.
-pub(crate) const LEASES: TableOf<LeaseId, Proto<LeaseRow>> = TableOf::new(Table::Leases);
-/// The leases, in the order in which they expire.
-pub(crate) const LEASE_ENDS: TableOf<LeaseEndKey, ()> = TableOf::new(Table::LeaseEnds);
-/// The open sessions.
-pub(crate) const SESSIONS: TableOf<SessionId, Proto<SessionRow>> = TableOf::new(Table::Sessions);
-/// The encoded replies that clients have not acknowledged.
-pub(crate) const REPLIES: TableOf<ReplyKey, Vec<u8>> = TableOf::new(Table::Replies);
-/// What executors have stored. `cairn_model::executor::rows` reads these rows for them.
-pub(crate) const EXECUTOR_ROWS: TableOf<ExecutorKey, Vec<u8>> = TableOf::new(Table::ExecutorRows);
-/// The newest events of executors, as JSON.
-pub(crate) const EXECUTOR_EVENTS: TableOf<ExecutorEventKey, Vec<u8>> = TableOf::new(Table::ExecutorEvents);
-/// All nodes that have ever joined.
-pub(crate) const MEMBERS: TableOf<NodeId, Proto<Member>> = TableOf::new(Table::Members);
-/// The alarms that are raised.
-pub(crate) const ALARMS: TableOf<AlarmKey, Proto<AlarmMember>> = TableOf::new(Table::Alarms);
-/// What is marked as damaged, by the text of its subject.
-pub(crate) const DAMAGE: TableOf<&str, Proto<Damage>> = TableOf::new(Table::Damage);
+kinds! {
+    /// Every change of a user's key that has not been swept.
+    pub(crate) const VERSIONS: TableOf<Position, KeyValue> = TableOf::new(Table::Versions);
+    /// The leases on keys.
+    pub(crate) const LEASES: TableOf<LeaseId, Proto<LeaseRow>> = TableOf::new(Table::Leases);
+    /// The leases, in the order in which they expire.
+    pub(crate) const LEASE_ENDS: TableOf<LeaseEndKey, ()> = TableOf::new(Table::LeaseEnds);
+    /// The open sessions.
+    pub(crate) const SESSIONS: TableOf<SessionId, Proto<SessionRow>> = TableOf::new(Table::Sessions);
+    /// The encoded replies that clients have not acknowledged.
+    pub(crate) const REPLIES: TableOf<ReplyKey, Vec<u8>> = TableOf::new(Table::Replies);
+    /// What executors have stored. `cairn_model::executor::rows` reads these rows for them.
+    pub(crate) const EXECUTOR_ROWS: TableOf<ExecutorKey, Vec<u8>> = TableOf::new(Table::ExecutorRows);
+    /// The newest events of executors, as JSON.
+    pub(crate) const EXECUTOR_EVENTS: TableOf<ExecutorEventKey, Vec<u8>> = TableOf::new(Table::ExecutorEvents);
+    /// All nodes that have ever joined.
+    pub(crate) const MEMBERS: TableOf<NodeId, Proto<Member>> = TableOf::new(Table::Members);
+    /// The alarms that are raised.
+    pub(crate) const ALARMS: TableOf<AlarmKey, Proto<AlarmMember>> = TableOf::new(Table::Alarms);
+    /// What is marked as damaged, by the text of its subject.
+    pub(crate) const DAMAGE: TableOf<&str, Proto<Damage>> = TableOf::new(Table::Damage);
+}
 
 key! {
     /// A lease, after the cluster time of its end.

@@ -7,18 +7,20 @@ use cairn_model::table::Table;
 
 use crate::storage::{Codec, Malformed, Proto, TableOf, key};
 
-/// Tuples by their ids, including the removed ones that subscribers may still read.
-pub(crate) const TUPLES: TableOf<SpaceKey, Proto<Tuple>> = TableOf::new(Table::Tuples);
-/// The counters of each space that has rows.
-pub(crate) const TUPLE_SPACES: TableOf<&str, Proto<TupleSpaceRow>> = TableOf::tagged(Table::TupleIndexes, b's');
-/// The tuples that may match a pattern, oldest first.
-pub(crate) const TUPLE_MATCHES: TableOf<MatchKey, ()> = TableOf::tagged(Table::TupleIndexes, b'i');
-/// The space of each tuple that has a deadline: the end of its hold, or else its expiry.
-pub(crate) const TUPLE_DEADLINES: TableOf<DeadlineKey, String> = TableOf::tagged(Table::TupleIndexes, b'd');
-/// The removed tuples, numbered in the order in which their rows are deleted.
-pub(crate) const TUPLE_REMOVALS: TableOf<u64, TupleName> = TableOf::tagged(Table::TupleIndexes, b'r');
-/// The numbers of each space's removals, from format 8 on.
-pub(crate) const SPACE_REMOVALS: TableOf<SpaceKey, ()> = TableOf::tagged(Table::TupleIndexes, b'q');
+kinds! {
+    /// Tuples by their ids, including the removed ones that subscribers may still read.
+    pub(crate) const TUPLES: TableOf<SpaceKey, Proto<Tuple>> = TableOf::new(Table::Tuples);
+    /// The counters of each space that has rows.
+    pub(crate) const TUPLE_SPACES: TableOf<&str, Proto<TupleSpaceRow>> = TableOf::tagged(Table::TupleIndexes, b's');
+    /// The tuples that may match a pattern, oldest first.
+    pub(crate) const TUPLE_MATCHES: TableOf<MatchKey, ()> = TableOf::tagged(Table::TupleIndexes, b'i');
+    /// The space of each tuple that has a deadline: the end of its hold, or else its expiry.
+    pub(crate) const TUPLE_DEADLINES: TableOf<DeadlineKey, String> = TableOf::tagged(Table::TupleIndexes, b'd');
+    /// The removed tuples, numbered in the order in which their rows are deleted.
+    pub(crate) const TUPLE_REMOVALS: TableOf<u64, TupleName> = TableOf::tagged(Table::TupleIndexes, b'r');
+    /// The numbers of each space's removals, from format 8 on.
+    pub(crate) const SPACE_REMOVALS: TableOf<SpaceKey, ()> = TableOf::tagged(Table::TupleIndexes, b'q');
+}
 
 key! {
     /// A space's tuple or removal.
