@@ -51,7 +51,7 @@ impl SimWorkstation {
             return sleep(draw_kill_time(rng)).await;
         }
         let _ = self.messages.acquire_many(rng.range(1, MESSAGES_MAX) as u32).await;
-        sleep(Duration::from_millis(rng.range(0, 1) * rng.range(0, 200))).await;
+        sleep(Duration::from_millis(rng.range(0, 2) * rng.range(0, 200))).await;
     }
 }
 

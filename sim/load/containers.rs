@@ -139,7 +139,7 @@ fn draw_keys(service: &mut v1::Service, options: &mut v1::TaskOptions, rng: &mut
     update.halts = rng.chance(500);
     let network = options.network.get_or_insert_default();
     network.reaches_unhealthy = rng.chance(500);
-    network.numbered_from = Some(rng.range(0, 1) as u32);
+    network.numbered_from = Some(rng.range(0, 2) as u32);
     if options.volumes == ["data"] && rng.chance(500) {
         mount_files(options);
     }

@@ -83,8 +83,8 @@ struct Drill {
 impl Drill {
     async fn run(&mut self) -> Result<(), BoxError> {
         for step in 0..STEPS {
-            let server = self.rng.range(0, self.hosts.len() as u64 - 1) as usize;
-            match self.rng.range(0, 19) {
+            let server = self.rng.range(0, self.hosts.len() as u64) as usize;
+            match self.rng.range(0, 20) {
                 0..=4 => self.start(server),
                 5..=7 => (0..self.hosts.len()).for_each(|server| self.start(server)),
                 8 => self.stop(server, Down::Kill),

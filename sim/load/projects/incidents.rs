@@ -83,7 +83,7 @@ impl Drill {
                     _ => up(&next.next(&mut self.rng)),
                 };
                 let mut commands = [up(&next), other];
-                commands.rotate_left(self.rng.range(0, 1) as usize);
+                commands.rotate_left(self.rng.range(0, 2) as usize);
                 let delay = draw_kill_time(&mut self.rng);
                 let later = async {
                     sleep(delay).await;
