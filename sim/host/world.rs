@@ -8,7 +8,7 @@ use std::time::Duration;
 use cairn_model::error::Fault;
 use cairn_model::ids::Address;
 use cairn_model::io::{Io, Rng};
-use cairn_node::worker::watchdog::Watchdog;
+use cairn_node::watchdog::Watchdog;
 use cairn_simdisk::{Contents, Damage, Files, PowerCut, SimDisk, Suffered};
 use madsim::runtime::{Handle, NodeHandle, Runtime};
 use madsim::time::TimeHandle;

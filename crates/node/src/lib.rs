@@ -66,6 +66,7 @@ pub use self::life::enrol::{has_credential, known_servers};
 pub use self::life::identity::found;
 pub use self::life::reset::reset;
 pub use self::life::restore::{restore, restore_etcd, restore_with};
+pub use self::life::watchdog;
 pub use self::shared::{Leadership, SharedNode};
 pub use self::worker::certificate::AUTHORITIES_FILE;
 use crate::api::Health;

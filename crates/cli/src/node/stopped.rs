@@ -11,7 +11,7 @@ use cairn_model::io::{Clock, Launcher};
 use cairn_model::limits::{KILL_GRACE_MAX, WORKER_PERIOD};
 use cairn_model::proto::v1::exit::Reason;
 use cairn_node::Node;
-use cairn_node::worker::watchdog::Watchdog;
+use cairn_node::watchdog::Watchdog;
 use cairn_sys::SystemClock;
 use cairn_sys::disk::stays_in_use;
 use cairn_sys::process::child;

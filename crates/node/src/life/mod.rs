@@ -9,4 +9,5 @@ pub(crate) mod reset;
 pub(crate) mod restore;
 mod self_monitoring;
 mod start;
+pub mod watchdog;
 pub(crate) mod worker_only;
