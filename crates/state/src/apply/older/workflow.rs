@@ -4,22 +4,62 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use cairn_model::error::Fault;
-use cairn_model::proto::v1::{InvocationRow, WorkflowRow};
+use cairn_model::limits::WAITERS_MAX;
+use cairn_model::proto::v1::{InvocationRow, Run, RunEntry, RunState, WorkflowRow};
 use cairn_model::rules::format;
 use cairn_model::rules::workflow::is_ended;
 use cairn_model::table::Table;
 use cairn_model::wire::Wire as _;
 
 use crate::apply::Apply;
-use crate::apply::workflow::{count_stuck, write_settings};
+use crate::apply::workflow::object::is_waiting;
+use crate::apply::workflow::run::short;
+use crate::apply::workflow::{count_stuck, dispatch, write_settings};
+use crate::error::{ApplyError, limit_reached};
 use crate::rows::workflow::object::results::{INDEX_BYTES, row};
 use crate::rows::workflow::{index, object};
-use crate::schema::{IDEMPOTENCY_KEYS, INVOCATIONS, KEPT_RESULTS, RUNS, RunKey, STUCK_RUNS};
+use crate::schema::{
+    IDEMPOTENCY_KEYS, INVOCATIONS, KEPT_RESULTS, RUNS, RunKey, STUCK_RUNS, Topic, TopicRef, UNANSWERED, WAITERS,
+    WaiterKey,
+};
 use crate::wording::frozen;
 
 /// Before format 9 a run's key derives from the digest in the middle of the entry, which depends on the order of all writes.
 pub(crate) fn digest_for_key(apply: &Apply<'_>) -> Option<u64> {
     (!apply.has(format::STABLE_RUN_KEYS)).then(|| apply.rows.digest())
+}
+
+/// Before format 8 each waiting call counts against a limit, also those of one run.
+pub(crate) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -> Result<(), ApplyError> {
+    let mut live = 0;
+    let mut rest = WAITERS.under(TopicRef(topic));
+    while live < WAITERS_MAX
+        && let Some(waiter) = rest.first(&apply.rows)?
+    {
+        let key = waiter.key()?;
+        if is_waiting(&apply.rows, key, &waiter.value)? {
+            live += 1;
+        } else {
+            waiter.slot.remove(&mut apply.rows)?;
+        }
+        rest = WAITERS.under(TopicRef(topic)).after(key);
+    }
+    if UNANSWERED.contains(&apply.rows, topic)? || live >= WAITERS_MAX {
+        return limit_reached(frozen::limit::WAITERS, WAITERS_MAX as u64);
+    }
+    let key = WaiterKey { topic: TopicRef(topic), run: run.number, call };
+    Ok(WAITERS.put(&mut apply.rows, key, &RunKey::of(run))?)
+}
+
+/// Before format 8 a journal has only the start of a failure's text, and does not say that there was none.
+pub(crate) fn failure(apply: &Apply<'_>, entry: RunEntry) -> RunEntry {
+    if apply.has(format::LARGE_RUNS) { entry } else { RunEntry { error: short(&entry.error), is_void: false, ..entry } }
+}
+
+/// Before format 8 a stuck run keeps its place under its workflow's limit, so it goes on at once.
+pub(crate) fn resume(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+    run.set_state(RunState::Running);
+    dispatch::place(apply, run)
 }
 
 /// Builds the counters and indexes of format 7 for the runs of earlier formats.

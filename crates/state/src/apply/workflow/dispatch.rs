@@ -28,7 +28,7 @@ use crate::schema::{DueKey, HOST_ROOMS, RUNS, RoomKey, RunKey, SERVED_VERSIONS};
 use crate::storage::{OwnedRow, Range};
 
 /// Assigns a run to a host that serves its version, speaks its protocol and has room. Without one, the run waits.
-pub(super) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
+pub(crate) fn place(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     // One invoker orders all trials.
     let is_tried = is_deployed(run) && is_on_trial(run);
     place_with(apply, run, if is_tried { Preference::First } else { Preference::Next })

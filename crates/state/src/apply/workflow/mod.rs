@@ -33,7 +33,7 @@
 mod cancel;
 mod change;
 pub(crate) mod damaged;
-mod dispatch;
+pub(crate) mod dispatch;
 mod effect;
 mod end;
 mod host;
@@ -45,7 +45,7 @@ mod quarantine;
 mod record;
 mod reset;
 mod retention;
-mod run;
+pub(crate) mod run;
 mod settings;
 mod signal;
 mod space;

@@ -18,10 +18,9 @@ use cairn_model::proto::v1::attempt_progress::Crash;
 use cairn_model::proto::v1::{Run, RunHost, RunState};
 use cairn_model::rules::workflow::STRIKES_MAX;
 
-use super::dispatch;
 use super::run::{has_large_runs, put, take};
 use super::{object, settings};
-use crate::apply::Apply;
+use crate::apply::{Apply, older};
 use crate::schema::{RUNS, RUNS_HOSTED, RunKey, STUCK_RUNS, SUSPECT_RUNS, SuspectKey};
 use crate::storage::OwnedRow;
 use crate::wording::frozen;
@@ -148,9 +147,5 @@ pub(super) fn resume(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> 
     run.trouble.clear();
     clear(run);
     object::on_resumed(apply, run)?;
-    if has_large_runs(apply) {
-        return settings::readmit(apply, run);
-    }
-    run.set_state(RunState::Running);
-    dispatch::place(apply, run)
+    if has_large_runs(apply) { settings::readmit(apply, run) } else { older::workflow::resume(apply, run) }
 }

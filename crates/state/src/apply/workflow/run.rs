@@ -38,7 +38,7 @@ pub(super) fn missing(workflow: &str, id: &str) -> Reject {
 }
 
 /// Truncates a text to `RUN_ERROR_BYTES_MAX`.
-pub(super) fn short(text: &str) -> String {
+pub(crate) fn short(text: &str) -> String {
     task::cut(text, RUN_ERROR_BYTES_MAX).into()
 }
 

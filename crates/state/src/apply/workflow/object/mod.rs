@@ -41,9 +41,8 @@ pub(crate) use self::directory::{change_deployment, check_hosted, notify_runs, p
 pub(crate) use self::invoke::{as_main, cancel, invoke_from_outside, on_ended, on_removed, on_timer, started};
 pub(crate) use self::names::release as release_name;
 pub(crate) use self::operate::{Awaited, note_awaited, operate_for_host, signal_from_outside};
-pub(crate) use self::results::{answer_more, forget_results, stop_awaiting, stop_waiting};
-use super::run;
-use crate::apply::Apply;
+pub(crate) use self::results::{answer_more, forget_results, is_waiting, stop_awaiting, stop_waiting};
+use crate::apply::{Apply, older};
 
 pub(super) fn counters_mut<'a>(apply: &'a mut Apply<'_>) -> &'a mut ObjectCounters {
     apply.head.objects.get_or_insert_default()
@@ -64,20 +63,10 @@ fn entry_of(apply: &Apply<'_>, kind: run_entry::Kind, call: u64, outcome: &CallO
         (0, Some(value)) => RunEntry { value: value.clone(), ..entry },
         (0, None) => RunEntry { is_void: true, ..entry },
         (code, _) => {
-            let is_whole = run::has_large_runs(apply);
-            let error = match &*outcome.message {
-                // Hosts know a failure by its text.
-                "" => "failed".into(),
-                text if is_whole => text.into(),
-                text => run::short(text),
-            };
-            RunEntry {
-                code,
-                error,
-                is_void: is_whole && outcome.message.is_empty(),
-                texts: outcome.details.clone(),
-                ..entry
-            }
+            // Hosts know a failure by its text.
+            let is_void = outcome.message.is_empty();
+            let error = if is_void { "failed".into() } else { outcome.message.clone() };
+            older::workflow::failure(apply, RunEntry { code, error, is_void, texts: outcome.details.clone(), ..entry })
         }
     }
 }

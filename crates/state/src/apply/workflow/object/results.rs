@@ -11,10 +11,10 @@ use cairn_model::table::Read;
 use cairn_model::wire::Wire as _;
 
 use super::{counters_mut, entry_of};
-use crate::apply::Apply;
 use crate::apply::namespace::account;
 use crate::apply::workflow::overflow;
 use crate::apply::workflow::run::{append_result, has_large_runs, put, take};
+use crate::apply::{Apply, older};
 use crate::error::{ApplyError, limit_reached};
 use crate::rows::calendar;
 use crate::rows::namespace::account::Delta;
@@ -96,9 +96,11 @@ pub(crate) fn forget_results(apply: &mut Apply<'_>, most: usize) -> Result<usize
 
 /// Has a run's call answered with the outcome of a topic.
 pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -> Result<(), ApplyError> {
+    if !has_large_runs(apply) {
+        return older::workflow::wait(apply, topic, run, call);
+    }
     let own = RunKey::of(run);
-    // From format 8 on there is no limit, and this only prunes. An SDK's loop may wait thousands of times, and counts once.
-    let counts_runs = has_large_runs(apply);
+    // There is no limit, so this only prunes. An SDK's loop may wait thousands of times, and counts once.
     let mut live = 0;
     let mut rest = WAITERS.under(TopicRef(topic));
     while live < WAITERS_MAX
@@ -107,11 +109,11 @@ pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -
         let mut key = waiter.key()?;
         if !is_waiting(&apply.rows, key, &waiter.value)? {
             waiter.slot.remove(&mut apply.rows)?;
-        } else if counts_runs && waiter.value == own && is_deployed(run) {
+        } else if waiter.value == own && is_deployed(run) {
             break;
         } else {
             live += 1;
-            if counts_runs && waiter.value != own {
+            if waiter.value != own {
                 // Skip the other calls of that run.
                 key.call = u64::MAX;
             }
@@ -119,7 +121,7 @@ pub(super) fn wait(apply: &mut Apply<'_>, topic: &Topic, run: &Run, call: u64) -
         rest = WAITERS.under(TopicRef(topic)).after(key);
     }
     // A promise that was deleted since must not give a new waiter its old value.
-    if UNANSWERED.contains(&apply.rows, topic)? || live >= WAITERS_MAX && !counts_runs {
+    if UNANSWERED.contains(&apply.rows, topic)? {
         return limit_reached(frozen::limit::WAITERS, WAITERS_MAX as u64);
     }
     Ok(WAITERS.put(&mut apply.rows, WaiterKey { topic: TopicRef(topic), run: run.number, call }, &own)?)
@@ -158,7 +160,7 @@ pub(crate) fn stop_awaiting(
 }
 
 /// Whether a waiter's row still holds. Its run may have ended, restarted or been reset since.
-fn is_waiting(rows: &impl Read, waiter: WaiterKey<'_>, key: &RunKey) -> Result<bool, Fault> {
+pub(crate) fn is_waiting(rows: &impl Read, waiter: WaiterKey<'_>, key: &RunKey) -> Result<bool, Fault> {
     let Some(run) = RUNS.get(rows, key)? else { return Ok(false) };
     if run.number != waiter.run || is_ended(&run) {
         return Ok(false);
