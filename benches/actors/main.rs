@@ -7,16 +7,20 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // benchmarks are the outside world
 
 mod local;
+#[expect(dead_code, reason = "its nodes are embedded")]
+#[path = "../etcd/program.rs"]
+mod program;
 mod remote;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use clap::{Parser, ValueEnum};
+use program::Process;
 
 /// Measures Cairn, kameo and Erlang in turns.
 #[derive(Parser)]
@@ -46,23 +50,13 @@ enum Part {
     Callee,
 }
 
-/// A process that is killed when dropped.
-struct Process(Child);
-
-impl Process {
-    /// Returns when the process has printed its first line, with that line.
-    fn start(command: &mut Command) -> (Self, String) {
-        let mut process = Self(command.stdout(Stdio::piped()).spawn().unwrap());
-        let line = BufReader::new(process.0.stdout.take().unwrap()).lines().next();
-        (process, line.unwrap_or_else(|| panic!("{command:?} has ended")).unwrap())
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Returns when the process has printed its first line, with that line.
+fn start(mut command: Command) -> (Process, String) {
+    let what = format!("{command:?}");
+    command.stdout(Stdio::piped());
+    let mut process = Process::start_as_is(command);
+    let line = BufReader::new(process.child.stdout.take().unwrap()).lines().next();
+    (process, line.unwrap_or_else(|| panic!("{what} has ended")).unwrap())
 }
 
 /// Prints the time since `began` for each of `count` operations.
@@ -99,7 +93,9 @@ fn erlang(dir: &Path, actors: u64) -> String {
         command
     };
     let local = output(caller().arg(format!("counter:local({actors}), halt().")));
-    let _callee = Process::start(node("callee@127.0.0.1").args(["-eval", "counter:serve()."]));
+    let mut callee = node("callee@127.0.0.1");
+    callee.args(["-eval", "counter:serve()."]);
+    let _callee = start(callee);
     local + &output(caller().arg("counter:remote('callee@127.0.0.1'), halt()."))
 }
 

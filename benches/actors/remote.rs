@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::local::{self, Counter};
-use super::{Process, own, report};
+use super::{own, report};
 
 const ASKS: u64 = 20_000;
 const CHECKS: u64 = 2_000;
@@ -32,7 +32,7 @@ pub async fn call(threads: usize) {
     let (node, system) = start("restarted").await;
     let mut callee = own("callee", threads);
     callee.env("CAIRN_ENDPOINTS", node.address().to_string());
-    let (_callee, address) = tokio::task::spawn_blocking(move || Process::start(&mut callee)).await.unwrap();
+    let (_callee, address) = tokio::task::spawn_blocking(move || super::start(callee)).await.unwrap();
     local::message::<System>("remote", &system.actor("counter@callee").unwrap(), ASKS).await;
     check_health(&address).await;
     node.stop().await;

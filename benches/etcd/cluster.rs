@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use cairn::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -12,32 +12,10 @@ use cairn::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use cairn::proto::etcdserverpb::{Member, MemberListRequest, RangeRequest, StatusRequest};
 use tonic::transport::{Channel, Endpoint};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+use super::program::Process;
 
-/// A process that is killed when dropped.
-pub struct Process {
-    command: Command,
-    child: Child,
-}
-
-impl Process {
-    /// Starts a command without its output.
-    pub fn start(mut command: Command) -> Self {
-        command.stdout(Stdio::null()).stderr(Stdio::null());
-        let child = command.spawn().unwrap_or_else(|error| panic!("start {command:?}: {error}"));
-        Self { command, child }
-    }
-
-    fn kill(&mut self) {
-        super::program::end(&mut self.child);
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
+/// Ten thousand workers take minutes to get their tasks.
+const PATIENCE: Duration = Duration::from_secs(1_200);
 
 /// A three-member cluster.
 pub struct Cluster {
@@ -148,9 +126,9 @@ impl Cluster {
     /// Kills and restarts a member. Returns the time until it answers a read.
     pub async fn restart(&mut self, number: usize) -> Duration {
         let process = &mut self.processes[number];
-        process.kill();
+        process.end();
         let began = Instant::now();
-        process.child = process.command.spawn().unwrap();
+        process.restart();
         until("a member is back", async || self.answers(number).await).await;
         began.elapsed()
     }
@@ -186,10 +164,10 @@ fn seconds(dir: &Path) -> f64 {
     after.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / 100.0
 }
 
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !holds().await {
         assert!(began.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

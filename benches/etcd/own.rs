@@ -11,8 +11,9 @@ use cairn::node::{Node, NodeBuilder, Origin, Role};
 use futures_util::StreamExt;
 use tokio::task::JoinSet;
 
-use super::cluster::{Process, free, member};
+use super::cluster::{free, member};
 use super::load::{VALUE_BYTES, key};
+use super::program::Process;
 
 /// The number of writes in flight.
 const UNDER_WAY: usize = 4_096;

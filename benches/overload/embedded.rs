@@ -6,7 +6,7 @@ use std::process::Command;
 use cairn::executor::{Abort, CommandExecutor, Rows};
 use cairn::node::{NodeBuilder, Origin, Role};
 
-use super::cluster::Process;
+use super::program::Process;
 
 /// Increments as many rows as its command says.
 pub struct Counters;

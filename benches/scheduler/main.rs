@@ -17,12 +17,11 @@ mod short_tasks;
 mod workers;
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cairn::client::Client;
 use clap::Parser;
-
-const PATIENCE: Duration = Duration::from_secs(1_200);
+use cluster::until;
 
 /// Measures placement at scale, and the latency of short tasks.
 #[derive(Parser)]
@@ -47,14 +46,6 @@ struct Options {
 fn client(endpoints: &[String]) -> Client {
     let endpoints: Vec<_> = endpoints.iter().map(|address| address.parse().unwrap()).collect();
     Client::new(cairn::os::client_io(None).unwrap(), &endpoints, Duration::from_secs(60))
-}
-
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
-    while !holds().await {
-        assert!(began.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }
 
 fn median_ms(mut times: Vec<Duration>) -> f64 {

@@ -1,7 +1,7 @@
 //! Measures real processes on one node: the latency from submission to start, and the time for many short tasks.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use cairn::client::Client;
@@ -11,23 +11,8 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::cluster::free;
+use super::program::Process;
 use super::{client, median_ms, until};
-
-/// A process that is killed when dropped.
-struct Process(Child);
-
-impl Process {
-    fn start(command: &mut Command) -> Self {
-        let command = command.stdout(Stdio::null()).stderr(Stdio::null());
-        Self(command.spawn().unwrap_or_else(|error| panic!("start {command:?}: {error}")))
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        super::program::end(&mut self.0);
-    }
-}
 
 fn task(command: &[&str]) -> TaskSpec {
     let resources = Some(Resources { cpu_milli: 1, memory_bytes: 10 << 20, disk_bytes: 0 });
@@ -37,9 +22,8 @@ fn task(command: &[&str]) -> TaskSpec {
 pub async fn measure(dir: &Path, count: usize, nomad: Option<&Path>) {
     let address = free(1);
     let mut command = super::program::cairn();
-    let node = Process::start(
-        command.args(["start", "--bootstrap", "--listen", &address[0], "--data-dir"]).arg(dir.join("cairn")),
-    );
+    command.args(["start", "--bootstrap", "--listen", &address[0], "--data-dir"]).arg(dir.join("cairn"));
+    let node = Process::start(command);
     let client = client(&address);
     client.run_task(task(&["/bin/true"])).await.unwrap();
     let mut times = Vec::new();
@@ -116,7 +100,9 @@ async fn on_nomad(program: &Path, dir: &Path, count: usize) -> Duration {
     });
     let file = dir.join("nomad.json");
     std::fs::write(&file, config.to_string()).unwrap();
-    let _agent = Process::start(Command::new(program).args(["agent", "-config"]).arg(file));
+    let mut agent = Command::new(program);
+    agent.args(["agent", "-config"]).arg(file);
+    let _agent = Process::start(agent);
     let url = |path: &str| format!("http://127.0.0.1:{}/v1/{path}", ports[0]);
     let get = |path: &str| -> Option<Value> {
         serde_json::from_reader(ureq::get(url(path)).call().ok()?.into_body().into_reader()).ok()

@@ -10,13 +10,14 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)] // benchmarks are the outside world
 
+#[expect(dead_code, reason = "no node restarts")]
 #[path = "../etcd/program.rs"]
 mod program;
 mod server;
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,7 @@ use cairn::proto::v1::change_run::Change;
 use cairn::workflow::{Host, Run, Stop};
 use clap::Parser;
 use futures_util::future::join_all;
+use program::Process;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const IDLE: Duration = Duration::from_secs(10);
@@ -57,17 +59,9 @@ struct Options {
     bench: bool,
 }
 
-/// A process that is killed when dropped.
-struct Process(Child);
-
 impl Process {
-    fn start(command: &mut Command) -> Self {
-        let command = command.stdout(Stdio::null()).stderr(Stdio::null());
-        Self(command.spawn().unwrap_or_else(|error| panic!("start {command:?}: {error}")))
-    }
-
     fn read(&self, file: &str) -> String {
-        std::fs::read_to_string(format!("/proc/{}/{file}", self.0.id())).unwrap()
+        std::fs::read_to_string(format!("/proc/{}/{file}", self.child.id())).unwrap()
     }
 
     /// CPU time used so far.
@@ -83,12 +77,6 @@ impl Process {
         let status = self.read("status");
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
         line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() / 1024
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        program::end(&mut self.0);
     }
 }
 
@@ -119,7 +107,8 @@ impl Restate {
         let mut command = Command::new(server::program());
         command.args(["--node-name", "one", "--base-dir"]).arg(dir).env("RESTATE_DISABLE_TELEMETRY", "true");
         command.env("RESTATE_INGRESS__BIND_ADDRESS", &ingress).env("RESTATE_ADMIN__BIND_ADDRESS", &admin);
-        let server = Process::start(command.env("RESTATE_BIND_ADDRESS", node));
+        command.env("RESTATE_BIND_ADDRESS", node);
+        let server = Process::start(command);
         load.register(&format!("http://{admin}")).await;
         Self { server, ingress: format!("http://{ingress}") }
     }
@@ -137,7 +126,9 @@ impl Load {
                 .arg(&target),
         );
         let (program, service) = (target.join("release/restate-load"), free());
-        let _process = Process::start(Command::new(&program).args(["", &service, "0", "0", "0"]));
+        let mut command = Command::new(&program);
+        command.args(["", &service, "0", "0", "0"]);
+        let _process = Process::start(command);
         Self { _process, program, service }
     }
 
@@ -266,7 +257,8 @@ async fn main() {
         &ingress,
         "--data-dir",
     ]);
-    let (node, ingress) = (Process::start(command.arg(&data)), format!("http://{ingress}"));
+    command.arg(&data);
+    let (node, ingress) = (Process::start(command), format!("http://{ingress}"));
     load.register(&ingress).await;
     let systems = (&load, restate.as_ref(), &node);
     for (name, steps) in [("calls of objects", 0), ("runs of steps", *steps)] {
