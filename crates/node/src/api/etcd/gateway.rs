@@ -309,11 +309,9 @@ impl Gateway {
 
     /// Converts a large answer to JSON on the reader pool. It keeps its reservation in the budget.
     async fn translate(&self, kind: MessageDescriptor, answer: Answer) -> Result<Response, Status> {
-        let whole_max = self.server.budget.small_bytes();
         let translate = move |_| {
             let mut bytes = Vec::with_capacity(answer.bytes.len() * 3 / 2);
-            write_encoded(&kind, &answer.bytes[PREFIX_BYTES..], whole_max, &mut bytes)
-                .map(|()| Answer { bytes, ..answer })
+            write_encoded(&kind, &answer.bytes[PREFIX_BYTES..], &mut bytes).map(|()| Answer { bytes, ..answer })
         };
         // This may answer a committed write, so the error must not claim that it was refused.
         let translated = self.server.readers.run(translate).await.map_err(|_| super::too_late())?;
@@ -384,13 +382,12 @@ async fn event_lines(
     kind: MessageDescriptor,
     (answers, room): (Vec<WatchResponse>, Room),
 ) -> Result<Body, Status> {
-    let whole_max = server.budget.small_bytes();
     let is_large = !server.budget.is_modest(room.bytes() as u64);
     let translate = move || {
         let mut bytes = Vec::new();
         for answer in answers {
             bytes.extend_from_slice(LINE_START);
-            write_encoded(&kind, &answer.encode_to_vec(), whole_max, &mut bytes)
+            write_encoded(&kind, &answer.encode_to_vec(), &mut bytes)
                 .map_err(|error| Status::internal(error.to_string()))?;
             bytes.extend_from_slice(LINE_END);
         }
@@ -517,20 +514,6 @@ mod tests {
         assert!(read("/v3/kv/range", r#"{"key":"Zm9v"#).unwrap_err().contains("EOF"));
         let txn = r#"{"success":[{"request_put":{"key":"YQ==","x":1},"x":1}],"x":1}"#;
         assert_eq!(read("/v3/kv/txn", txn).unwrap(), r#"{"success":[{"request_put":{"key":"YQ=="}}]}"#);
-    }
-
-    #[test]
-    fn a_large_answer_is_the_same_json_as_a_small_one() {
-        let kind = Method::all().find(|method| method.path == "/v3/kv/txn").unwrap().gives;
-        let range = r#"{"header":{},"kvs":[{"key":"YQ==","version":"1","value":"Yg=="},{"key":"Yw=="}],"more":true,"count":"7"}"#;
-        let text =
-            format!(r#"{{"succeeded":true,"responses":[{{"response_range":{range}}},{{"response_put":{{}}}}]}}"#);
-        let encoded = of_json(&kind, text.as_bytes()).unwrap().encode_to_vec();
-        for whole_max in 0..=encoded.len() {
-            let mut written = Vec::new();
-            write_encoded(&kind, &encoded, whole_max, &mut written).unwrap();
-            assert_eq!(String::from_utf8(written).unwrap(), text, "{whole_max}");
-        }
     }
 
     #[test]

@@ -1,14 +1,17 @@
 //! Converts protobuf messages to and from JSON, using their descriptors.
 
+use std::io::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, BytesMut};
 use cairn_model::limits::{DECODED_BYTES_MAX, JSON_BYTES_MAX, JSON_READING_MAX, SMALL_BYTES_MAX};
 use http_body_util::BodyExt as _;
 use prost::DecodeError;
-use prost::encoding::{DecodeContext, decode_key, decode_varint, skip_field};
-use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, SerializeOptions};
 use serde_json::Value;
 use tonic::Status;
 
@@ -24,52 +27,83 @@ pub(super) fn write_json(message: &DynamicMessage, text: &mut Vec<u8>) {
     message.serialize_with_options(&mut serde_json::Serializer::new(text), &options).expect("a message becomes JSON");
 }
 
-/// Transcodes a protobuf message that this member encoded into JSON. Above `whole_max` bytes it decodes one nested
-/// message at a time, because a million keys decoded at once take ten times their encoded size.
-pub(super) fn write_encoded(
-    kind: &MessageDescriptor,
-    mut rest: &[u8],
-    whole_max: usize,
-    text: &mut Vec<u8>,
-) -> Result<(), DecodeError> {
-    if rest.len() <= whole_max {
-        write_json(&DynamicMessage::decode(kind.clone(), rest)?, text);
-        return Ok(());
-    }
+/// Transcodes a protobuf message that this member has encoded into the JSON of [`to_json`]. It does not decode the whole
+/// message, because a million keys decoded at once take ten times their encoded size.
+pub(super) fn write_encoded(kind: &MessageDescriptor, mut rest: &[u8], text: &mut Vec<u8>) -> Result<(), DecodeError> {
     text.push(b'{');
     while !rest.is_empty() {
         // The values of one field are contiguous in the encoding.
         let (start, number) = (rest, decode_key(&mut { rest })?.0);
-        let field = kind.get_field(number).filter(|field| !field.is_map());
-        let inner = field.and_then(|field| Some((field.kind().as_message()?.clone(), field)));
-        if let Some((_, field)) = &inner {
-            text.extend_from_slice(
-                format!("\"{}\":{}", field.name(), if field.is_list() { "[" } else { "" }).as_bytes(),
-            );
-        }
         while !rest.is_empty() && decode_key(&mut { rest })?.0 == number {
-            let (_, wire_type) = decode_key(&mut rest)?;
-            let mut value = rest;
-            skip_field(wire_type, number, &mut rest, DecodeContext::default())?;
-            if let Some((kind, _)) = &inner {
-                let len = decode_varint(&mut value)? as usize;
-                write_encoded(kind, &value[..len], whole_max, text)?;
-                text.push(b',');
-            }
+            take_value(&mut rest)?;
         }
-        match inner {
-            Some((_, field)) if field.is_list() => drop(text.splice(text.len() - 1.., *b"],")),
-            Some(_) => {}
-            None => {
-                let object = to_json(&DynamicMessage::decode(kind.clone(), &start[..start.len() - rest.len()])?);
-                text.extend_from_slice(&object[1..object.len() - 1]);
-                text.extend((object.len() > 2).then_some(b','));
-            }
+        if let Some(field) = kind.get_field(number) {
+            write_field(&field, &start[..start.len() - rest.len()], text)?;
         }
     }
     text.pop_if(|last| *last == b',');
     text.push(b'}');
     Ok(())
+}
+
+/// Writes a field's name, its value and a comma. Messages and the types that keys consist of are written directly, which
+/// is several times faster than through a `DynamicMessage`.
+fn write_field(field: &FieldDescriptor, mut encoded: &[u8], text: &mut Vec<u8>) -> Result<(), DecodeError> {
+    match field.kind() {
+        Kind::Message(kind) if field.is_list() => {
+            write_name(field, text);
+            text.push(b'[');
+            while !encoded.is_empty() {
+                write_encoded(&kind, take_value(&mut encoded)?, text)?;
+                text.push(b',');
+            }
+            text.pop();
+            text.push(b']');
+        }
+        Kind::Message(kind) if !field.is_map() => {
+            write_name(field, text);
+            write_encoded(&kind, take_value(&mut encoded)?, text)?;
+        }
+        Kind::Bytes if !field.is_list() => {
+            write_name(field, text);
+            text.push(b'"');
+            let (value, start) = (take_value(&mut encoded)?, text.len());
+            text.resize(start + value.len().div_ceil(3) * 4, 0);
+            STANDARD.encode_slice(value, &mut text[start..]).expect("three bytes become four");
+            text.push(b'"');
+        }
+        Kind::Int64 if !field.is_list() => {
+            write_name(field, text);
+            let value = decode_varint(&mut take_value(&mut encoded)?)?.cast_signed();
+            write!(text, "\"{value}\"").expect("a vector takes all bytes");
+        }
+        _ => {
+            let object = to_json(&DynamicMessage::decode(field.parent_message().clone(), encoded)?);
+            if object == b"{}" {
+                return Ok(());
+            }
+            text.extend_from_slice(&object[1..object.len() - 1]);
+        }
+    }
+    text.push(b',');
+    Ok(())
+}
+
+fn write_name(field: &FieldDescriptor, text: &mut Vec<u8>) {
+    for part in ["\"", field.name(), "\":"] {
+        text.extend_from_slice(part.as_bytes());
+    }
+}
+
+/// Takes the next value of an encoded message, and returns it without its tag and length.
+fn take_value<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
+    let (number, wire_type) = decode_key(rest)?;
+    let mut value = *rest;
+    skip_field(wire_type, number, rest, DecodeContext::default())?;
+    if wire_type == WireType::LengthDelimited {
+        decode_varint(&mut value)?;
+    }
+    Ok(&value[..value.len() - rest.len()])
 }
 
 /// Parses JSON into a message. Like etcd, ignores unknown fields.
@@ -186,6 +220,60 @@ impl Objects {
                 Some(frame) => self.bytes.extend_from_slice(&frame?.into_data().unwrap_or_default()),
                 None if self.bytes.is_empty() => return Ok(None),
                 None => return Err(Status::invalid_argument("the JSON request ends within its object")),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_model::proto::descriptors;
+    use proptest::prelude::*;
+    use proptest::test_runner::TestRng;
+    use prost::Message as _;
+    use prost_reflect::Value;
+
+    use super::*;
+
+    fn any_value(kind: &Kind, depth: usize, rng: &mut TestRng) -> Value {
+        // Zeros are common, because JSON leaves them out unless their field tracks its presence.
+        let number = [0, 1, 2, u64::MAX, rng.next_u64()][rng.next_u32() as usize % 5];
+        match kind {
+            Kind::Message(kind) => Value::Message(any_message(kind, depth + 1, rng)),
+            Kind::Bytes => Value::Bytes(number.to_le_bytes()[..number as usize % 9].to_vec().into()),
+            Kind::String => Value::String("\"é,".repeat(number as usize % 3)),
+            Kind::Int64 => Value::I64(number.cast_signed()),
+            Kind::Uint64 => Value::U64(number),
+            Kind::Uint32 => Value::U32(number as u32),
+            Kind::Bool => Value::Bool(number > 0),
+            Kind::Enum(_) => Value::EnumNumber(number as i32 % 3),
+            other => other.default_value(),
+        }
+    }
+
+    fn any_message(kind: &MessageDescriptor, depth: usize, rng: &mut TestRng) -> DynamicMessage {
+        let mut message = DynamicMessage::new(kind.clone());
+        for field in kind.fields().filter(|field| depth < 4 && !field.is_map()) {
+            let mut values = Vec::from_iter((0..rng.next_u32() % 3).map(|_| any_value(&field.kind(), depth, rng)));
+            if field.is_list() {
+                message.set_field(&field, Value::List(values));
+            } else if let Some(value) = values.pop() {
+                message.set_field(&field, value);
+            }
+        }
+        message
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(8))]
+
+        #[test]
+        fn every_message_is_transcoded_to_the_json_of_its_decoded_form(mut rng in Just(()).prop_perturb(|(), rng| rng)) {
+            for kind in descriptors().all_messages() {
+                let message = any_message(&kind, 0, &mut rng);
+                let mut written = Vec::new();
+                write_encoded(&kind, &message.encode_to_vec(), &mut written).unwrap();
+                prop_assert_eq!(String::from_utf8(written), String::from_utf8(to_json(&message)));
             }
         }
     }
