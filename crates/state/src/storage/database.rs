@@ -142,7 +142,7 @@ impl StateFile {
                  first start was interrupted, check its disk"
             );
         }
-        if !is_new && let Err(error) = verify(&file, floor) {
+        if !is_new && let Err(error) = verify(disk, &file, floor) {
             sometimes!(error.kind() == InvalidData, "a state file was found damaged when it was opened");
             return Err(open_failure(&label, error.into()));
         }
@@ -217,16 +217,16 @@ fn open_failure(label: &str, error: DatabaseError) -> Fault {
 pub(crate) fn verified_head(disk: &dyn Disk, name: &str) -> Result<v1::Head, Fault> {
     let label = label(disk, name);
     let file = VerifiedFile { file: disk.open(name).context(|| format!("open {label}"))?, integrity: Arc::default() };
-    verify(&file, Index(0)).map_err(|error| open_failure(&label, error.into()))
+    verify(disk, &file, Index(0)).map_err(|error| open_failure(&label, error.into()))
 }
 
 /// Verifies the commit that redb will open, and returns its head. Damage is an error of the kind `InvalidData`.
-fn verify(file: &VerifiedFile, floor: Index) -> io::Result<v1::Head> {
+fn verify(disk: &dyn Disk, file: &VerifiedFile, floor: Index) -> io::Result<v1::Head> {
     let header = Header::read(file)?;
     let pages = Pages::of(file)?;
     let mut first_error = None;
     for commit in header.candidates().into_iter().filter(|_| header.has_known_layout()) {
-        match commit.verify(&pages).and_then(|()| head_of(&commit, &pages)) {
+        match commit.verify(disk, &pages).and_then(|()| head_of(&commit, &pages)) {
             Ok(head) if head.applied_index >= floor.0 => return Ok(head),
             Ok(head) => {
                 let why = format!("it ends at entry {}, and the log begins at {}", head.applied_index, floor.next());

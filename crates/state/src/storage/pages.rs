@@ -10,7 +10,9 @@
 //! Each link to a page carries that page's checksum, so a commit's own checksum covers all that it reaches.
 
 use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
+use cairn_model::io::Disk;
 use redb::StorageBackend;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -93,13 +95,29 @@ impl Commit {
     }
 
     /// Reads every page of this commit. A wrong one is an error of the kind `InvalidData`.
-    pub(super) fn verify(&self, file: &Pages<'_>) -> io::Result<()> {
+    pub(super) fn verify(&self, disk: &dyn Disk, file: &Pages<'_>) -> io::Result<()> {
+        let mut trees = Vec::new();
         for directory in [self.tables, self.system] {
             file.leaves(directory, &mut |leaf| {
-                leaf.rows().try_for_each(|(_, definition)| file.leaves(Link::of_table(definition), &mut |_| Ok(())))
+                trees.extend(leaf.rows().filter_map(|(_, definition)| Link::of_table(definition)));
+                Ok(())
             })?;
         }
-        Ok(())
+        // A device serves two readers faster than one. One table may fill most of the file, so they share its subtrees.
+        let subtrees = file.subtrees(&file.subtrees(&trees)?)?;
+        let taken = AtomicUsize::new(0);
+        let verify_rest = || {
+            while let Some(subtree) = subtrees.get(taken.fetch_add(1, Ordering::Relaxed)) {
+                if let Err(error) = file.leaves(Some(*subtree), &mut |_| Ok(())) {
+                    taken.store(subtrees.len(), Ordering::Relaxed);
+                    return Err(error);
+                }
+            }
+            Ok(())
+        };
+        let (mut one, mut other) = (Ok(()), Ok(()));
+        disk.read_during(&mut || other = verify_rest(), &mut || one = verify_rest());
+        one.and(other)
     }
 }
 
@@ -227,6 +245,15 @@ impl<'a> Pages<'a> {
             return Err(invalid(format!("the page at byte {} does not match its checksum", link.offset)));
         }
         Ok(page)
+    }
+
+    /// Verifies the roots of these trees, and returns the trees below them.
+    fn subtrees(&self, trees: &[Link]) -> io::Result<Vec<Link>> {
+        let mut subtrees = Vec::new();
+        for root in trees {
+            subtrees.extend(self.verified(*root)?.children().map(|child| child.link));
+        }
+        Ok(subtrees)
     }
 
     /// Verifies a tree, and visits its leaves in order.
