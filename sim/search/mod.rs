@@ -24,6 +24,7 @@ use serde::Serialize;
 
 use self::budget::Budget;
 pub use self::budget::Method;
+pub use self::nodes::continue_from;
 use crate::host::world::Seed;
 use crate::plan::aim;
 use crate::record::reach::{Feature, Reach};

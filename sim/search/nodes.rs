@@ -17,12 +17,7 @@ const FAULTS_MAX: usize = 60;
 const BRANCHES_MAX: usize = 16;
 
 /// Keeps the run as it was until `moment_ms`. Then the network has new randomness, and new faults follow closely.
-pub(super) fn continue_from(
-    mut script: NodesScript,
-    moment_ms: u32,
-    reach: &Reach,
-    rng: &mut RngStream,
-) -> NodesScript {
+pub fn continue_from(mut script: NodesScript, moment_ms: u32, reach: &Reach, rng: &mut RngStream) -> NodesScript {
     let at = Duration::from_millis(u64::from(moment_ms) + 1);
     script.branches.retain(|branch| branch.at < at);
     script.branches.truncate(BRANCHES_MAX - 1);
@@ -102,32 +97,4 @@ fn change_fault(plan: &mut Plan, rng: &mut RngStream) {
         _ => *fault = fault.with_span((fault.span() * rng.range(1, 9) as u32 / 4).min(draw::SPAN_MAX)),
     }
     plan.faults.sort_by_key(|(at, _)| *at);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::host::world::Seed;
-    use crate::record::trace::Stop;
-    use crate::run::Mode;
-    use crate::run::script::Script;
-    use crate::run::shrink::Case;
-
-    #[test]
-    fn a_continued_run_is_the_same_until_its_moment_and_then_differs() {
-        let plan = Plan { faults: vec![(Duration::from_secs(9), Fault::Transfer { to: 1 })], ..Plan::quiet(3) };
-        let original = NodesScript::from(Case { seed: 1, plan });
-        let trace = |script: &NodesScript, seconds| {
-            let stop = Some(Stop::Time(Duration::from_secs(seconds)));
-            let (report, reach) = Script::Nodes(script.clone()).run_and_record(Mode { stop, ..Mode::default() }, true);
-            (report.trace, reach)
-        };
-        let (before, reach) = trace(&original, 5);
-        let continued = continue_from(original.clone(), 6_000, &reach, &mut Seed(1).rng().stream("test"));
-
-        assert_ne!(continued.plan.faults, original.plan.faults);
-        assert_eq!(trace(&continued, 5).0, before);
-        let only_branched = NodesScript { plan: original.plan.clone(), ..continued };
-        assert_ne!(trace(&only_branched, 7).0, trace(&original, 7).0);
-    }
 }
