@@ -53,7 +53,8 @@ def build() -> Path:
             copy.write_bytes(text)
     # The address sanitizer would slow safe Rust down severalfold, and find nothing in it.
     options = ["--dev", "--sanitizer", "none", "--fuzz-dir", str(WORK / "sources/fuzz"), "--target-dir", str(WORK)]
-    subprocess.run(["cargo", "fuzz", "build", *options], cwd=ROOT, check=True)
+    optimised = os.environ | {"CARGO_PROFILE_DEV_OPT_LEVEL": "1", "CARGO_PROFILE_DEV_LTO": "off"}
+    subprocess.run(["cargo", "fuzz", "build", *options], cwd=ROOT, env=optimised, check=True)
     host = subprocess.check_output(["rustc", "--print", "host-tuple"], text=True).strip()
     return WORK / host / "debug"
 

@@ -6,6 +6,8 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::Path;
 use std::{fs, io};
 
+use syn_2 as _;
+
 /// The code that decides how a shim reads its attempt and what it does. An edit in any of these rebuilds this crate
 /// anyway. A shim that differs only in the versions of its dependencies is accepted.
 const SOURCES: [&str; 5] = ["src", "../worker/src", "../sys/src", "../model/src", "../../proto"];

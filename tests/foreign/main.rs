@@ -733,8 +733,6 @@ fn the_crate_etcd_client_is_told_the_same() {
     let story = |endpoints: &[&str]| {
         let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         command.args(["run", "--quiet", "--locked", "--manifest-path"]).arg(&manifest);
-        // Its dependencies have other features than Cairn's, so they would be optimised for it alone.
-        command.env("CARGO_PROFILE_DEV_OPT_LEVEL", "0");
         command.arg("--target-dir").arg(target).arg("--").args(endpoints);
         let output = command.output().unwrap();
         assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));

@@ -22,12 +22,7 @@ const SEEDS: std::ops::Range<u64> = 0..40;
 
 fn passes(report: &Report) {
     let seed = report.seed.0;
-    assert_eq!(
-        report.verdict,
-        Verdict::Passed,
-        "{}{report}\nreproduce with: cargo run --features sim --bin sim -- run --seed {seed}",
-        report.plan
-    );
+    assert_eq!(report.verdict, Verdict::Passed, "{}{report}\nreproduce with: cargo sim run --seed {seed}", report.plan);
 }
 
 #[test]

@@ -190,7 +190,7 @@ fn every_listed_example_and_test_has_its_path() {
 #[test]
 fn the_simulator_depends_on_no_unoptimised_crate() {
     let config: toml::Table = std::fs::read_to_string(root().join(".cargo/config.toml")).unwrap().parse().unwrap();
-    let mut packages = config["profile"]["dev"]["package"].as_table().unwrap().iter();
+    let mut packages = config["profile"]["test"]["package"].as_table().unwrap().iter();
     let below = &dependencies("node") | &dependencies("operate");
     assert_eq!(packages.find(|(name, it)| it["opt-level"].as_integer() == Some(0) && below.contains(*name)), None);
 }

@@ -70,7 +70,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 /// The program of one of the package's examples.
 fn example(name: &str) -> Command {
     let program = std::path::Path::new(env!("CARGO_BIN_EXE_cairn")).with_file_name("examples").join(name);
-    assert!(program.exists(), "{name} is not built: cargo build --examples, with --release if this test is");
+    assert!(program.exists(), "{name} is not built: cargo build --examples, with --profile test or --release");
     Command::new(program)
 }
 

@@ -10,8 +10,7 @@ fn the_core_alone_passes_a_longer_range() {
     let run = |seed| run_seed(Seed(seed), mode);
     let reports: Vec<Report> = (0..600).map(run).collect();
     for report in &reports {
-        let again =
-            format!("reproduce with: cargo run --features sim --bin sim -- run --level core --seed {}", report.seed.0);
+        let again = format!("reproduce with: cargo sim run --level core --seed {}", report.seed.0);
         assert_eq!(report.verdict, Verdict::Passed, "{}{report}\n{again}", report.plan);
     }
     let differing: Vec<u64> = (0..30).filter(|seed| run(*seed).trace != reports[*seed as usize].trace).collect();

@@ -70,7 +70,12 @@ pub fn compile(variant: &Variant<'_>, verb: &str) -> Result<PathBuf, String> {
     for part in PARTS {
         copy_part(source, &copy, Path::new(part), variant)?;
     }
-    let (profile, place) = if cfg!(debug_assertions) { ("dev", "debug") } else { ("release", "release") };
+    let (profile, place) = match (cfg!(debug_assertions), verb) {
+        (false, _) => ("release", "release"),
+        // `cargo check --profile test` would check the tests.
+        (true, "check") => ("dev", "debug"),
+        (true, _) => ("test", "debug"),
+    };
     let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     build.args([verb, "--quiet", "--locked", "--features", "sim", "--bin", &binary, "--profile", profile]);
     build.args(["--keep-going", "--message-format", "short"]);
