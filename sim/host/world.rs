@@ -59,6 +59,9 @@ pub(crate) fn run_here<T, Fut: Future<Output = T>>(
     runtime.block_on(async move { body(World::new(seed, trace)).await })
 }
 
+/// In an unoptimised build, a seed needs more than the default of 2 MiB.
+const STACK_BYTES: usize = 16 << 20;
+
 /// Runs a seed on a fresh thread.
 ///
 /// # Errors
@@ -68,7 +71,7 @@ pub(crate) fn on_a_thread<T: Send + 'static>(
     body: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
     #[allow(clippy::disallowed_methods)]
-    let thread = std::thread::Builder::new().name(format!("seed-{}", seed.0)).spawn(body);
+    let thread = std::thread::Builder::new().name(format!("seed-{}", seed.0)).stack_size(STACK_BYTES).spawn(body);
     thread.map_err(|error| error.to_string())?.join().map_err(|panic| message_of(&*panic))
 }
 
