@@ -14,7 +14,7 @@ kinds! {
     pub(crate) const ENDED_DEPLOYS: TableOf<DeployKey, Proto<Deploy>> = TableOf::tagged(Table::Deploys, b'e');
     /// The replies to commands that must take effect once.
     pub(crate) const RECEIPTS: TableOf<ReceiptKey, Proto<Receipt>> = TableOf::tagged(Table::Receipts, b'r');
-    /// The same, the oldest first.
+    /// An index of the receipts by age, oldest first.
     pub(crate) const RECEIPT_AGES: TableOf<ReceiptAgeKey, ()> = TableOf::tagged(Table::Receipts, b'a');
 }
 

@@ -110,7 +110,9 @@ pub(in crate::api) async fn execute(mut call: Call) -> Result<Answer, Status> {
         reply.ticket_key =
             actor::ticket_key(&server.reader.shared_view().map_err(internal)?.0, node, reply.incarnation);
     }
-    if let Some(reply) = reply.kind.as_ref().filter(|_| run_spans::is_traced(&server, command.kind())) {
+    if let Some(reply) = &reply.kind
+        && run_spans::is_traced(&server, command.kind())
+    {
         run_spans::record(&server, command.kind(), reply);
     }
     if let Some(reply::Kind::Rejection(rejection)) = &reply.kind {

@@ -13,7 +13,7 @@ use crate::rows::task;
 use crate::schema::{AUDIT, WORKFLOWS};
 use crate::storage::Rows;
 
-/// Before format 9 the newest record displaces the oldest, whoever has caused either.
+/// Before format 9 a new record of the audit log evicts the oldest one, regardless of their users.
 pub(crate) fn trim_audit_log(rows: &mut Rows<'_>, newest: u64) -> Result<(), Fault> {
     if newest > AUDIT_KEPT {
         AUDIT.remove(rows, newest - AUDIT_KEPT)?;

@@ -207,7 +207,7 @@ async fn outcome(call: &Call, wait: Duration) -> Result<(Run, Option<RunEntry>),
         let run = found.run.unwrap_or_default();
         let last = run.entries.saturating_sub(1);
         if !is_ended(&run) || from == last {
-            let end = found.entries.pop().filter(|_| is_ended(&run));
+            let end = if is_ended(&run) { found.entries.pop() } else { None };
             return Ok((run, end));
         }
         from = last;
@@ -366,6 +366,7 @@ pub(super) async fn configure(call: Call, _: Empty) -> Outcome<Described<Workflo
 impl Call {
     /// Changes the run that the path names.
     async fn change(&self, change: Change) -> Result<ChangeRunReply, Refusal> {
+        // An invalid trace context must not fail the request.
         let trace = self.header(spans::HEADER).ok().flatten().and_then(Context::parse);
         let trace = trace.map(|context| context.to_string()).unwrap_or_default();
         let (workflow, id) = (self.segment("workflow"), self.segment("id"));
