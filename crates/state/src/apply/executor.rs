@@ -17,7 +17,6 @@ use cairn_model::limits::{EXECUTOR_BYTES_MAX, EXECUTOR_EVENTS_BYTES_MAX, EXECUTO
 use cairn_model::proto::v1::change_run::Change;
 use cairn_model::proto::v1::command::Kind;
 use cairn_model::proto::v1::{ChangeRun, EnableExecutor, ExecutorReply, ExecutorRequest, ExecutorRow, Head, StartRun};
-use cairn_model::rules::format;
 use cairn_model::rules::kv::NoAnswer;
 
 use crate::apply::{Apply, access, damage, workflow};
@@ -76,7 +75,7 @@ pub(crate) fn run(apply: &mut Apply<'_>, request: &ExecutorRequest, user: &str) 
         return Err(refusal(&request.name, why).into());
     }
     // No session caches this reply, so the caller's retry succeeds once there is space.
-    if request.must_not_grow && apply.has(format::SHRINKING_EXECUTORS) && adds_bytes(&changes, bytes_before) {
+    if request.must_not_grow && adds_bytes(&changes, bytes_before) {
         return Err(KvReject::EntryFull.into());
     }
     // The runs come first, because nothing after them can be refused.

@@ -77,9 +77,8 @@ pub(crate) fn txn(apply: &mut Apply<'_>, txn: &TxnRequest) -> Result<TxnResponse
         // All comparisons see the state before the transaction, and nothing changes if any operation would fail.
         let mut chosen = Chosen::default();
         writer.choose(txn, &mut chosen)?;
-        // etcd reports the first of several errors. Before format 4, puts are checked before reads, as in etcd 3.4.
-        for range in &chosen.reads {
-            writer.store().check_revision(range.revision)?;
+        if !writer.apply.has(format::CALENDAR) {
+            older::store::check_reads(&writer.store(), &chosen.reads)?;
         }
         for put in &chosen.puts {
             writer.weigh_put(put)?;
@@ -118,8 +117,7 @@ pub(crate) fn sweep(apply: &mut Apply<'_>, sweep: &v1::SweepVersions) -> Result<
     };
     let swept = {
         let mut index = apply.index.write().expect("no code panics while it holds the index");
-        let bytes_max =
-            if apply.has(format::SWEPT_BY_BYTES) && sweep.bytes_max > 0 { sweep.bytes_max } else { u64::MAX };
+        let bytes_max = if sweep.bytes_max > 0 { sweep.bytes_max } else { u64::MAX };
         index.sweep_within(&from, apply.head.compacted, limit!(SWEEP_ROWS_MAX), limit!(SWEEP_KEYS_MAX), bytes_max)
     };
     for at in &swept.rows {
@@ -407,6 +405,7 @@ impl<'txn> Writer<'_, 'txn> {
                     chosen.puts.push(put);
                 }
                 Some(Request::RequestRange(range)) => {
+                    // etcd reports the first of several errors.
                     if self.apply.has(format::CALENDAR) {
                         self.store().check_revision(range.revision)?;
                     }

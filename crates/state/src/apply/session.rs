@@ -143,7 +143,7 @@ pub(crate) fn open(
     if apply.head.sessions_live >= SESSIONS_MAX {
         return limit_reached(frozen::limit::SESSIONS, SESSIONS_MAX);
     }
-    let is_drawn = apply.has(format::BOUNDED) && open.id != 0;
+    let is_drawn = open.id != 0;
     let session = SessionId(if is_drawn { open.id } else { apply.head.sessions_opened + 1 });
     if SESSIONS.get(&apply.rows, session)?.is_some() {
         return conflict(frozen::store::session_exists(session));

@@ -276,7 +276,7 @@ pub(crate) fn report(apply: &mut Apply<'_>, report: &v1::ReportAttempt) -> Resul
         sometimes!("a report named an attempt that is over");
         return Err(Reject::Fenced(token).into());
     };
-    if apply.has(format::BOUNDED) && report.epoch > 0 {
+    if report.epoch > 0 {
         let worker = current(&task).map_or(0, |attempt| attempt.worker);
         if worker::find(&apply.rows, NodeId(worker))?.is_some_and(|worker| worker.epoch != report.epoch) {
             // The stale report may say that the attempt did not start, although it may have started since.

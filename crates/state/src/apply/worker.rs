@@ -50,7 +50,7 @@ fn under_lease(apply: &Apply<'_>, id: NodeId, epoch: Option<u64>) -> Result<Work
 fn lease(apply: &Apply<'_>, worker: &mut Worker, keep_ms: u64) -> v1::WorkerLease {
     if worker.lease_ms == 0 || keep_ms > 0 {
         worker.renewed_ms = apply.head.cluster_time_ms;
-        worker.lease_ms = if apply.has(format::CALENDAR) { keep_ms.min(KEPT_LEASE.as_millis() as u64) } else { 0 };
+        worker.lease_ms = keep_ms.min(KEPT_LEASE.as_millis() as u64);
     }
     let lease_ms = worker.lease_ms.max(WORKER_LEASE.as_millis() as u64);
     v1::WorkerLease { epoch: worker.epoch, lease_ms, discard: worker.discard.clone() }
@@ -64,7 +64,7 @@ pub(crate) fn register(apply: &mut Apply<'_>, request: &v1::RegisterWorker) -> R
     let found = find(&apply.rows, NodeId(request.worker))?;
     let from = found.as_ref().map(Worker::status);
     let mut worker = found.unwrap_or_else(|| Worker { id: request.worker, ..Worker::default() });
-    let is_reborn = apply.has(format::BOUNDED) && worker.life != request.life;
+    let is_reborn = worker.life != request.life;
     if is_reborn {
         worker.lease_ms = 0;
         worker.watched_ms = 0;
@@ -103,12 +103,8 @@ pub(crate) fn renew(apply: &mut Apply<'_>, request: &v1::RenewWorker) -> Result<
     if (1..worker.renewal).contains(&request.number) {
         return conflict(frozen::task::later_renewal(worker.id));
     }
-    if apply.has(format::ROLLOUTS) {
-        worker.renewal = worker.renewal.max(request.number);
-    }
-    if apply.has(format::BOUNDED)
-        && let Some(registered) = request.registered.as_ref()
-    {
+    worker.renewal = worker.renewal.max(request.number);
+    if let Some(registered) = &request.registered {
         note(apply, &mut worker, registered)?;
     }
     let mut lease = lease(apply, &mut worker, request.keep_ms);
@@ -165,7 +161,7 @@ pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -
         return wish(apply, request);
     }
     let mut worker = under_lease(apply, id, None)?;
-    if apply.has(format::BOUNDED) && !request.wish && ![0, request.life].contains(&worker.life) {
+    if !request.wish && ![0, request.life].contains(&worker.life) {
         sometimes!("what a worker had said in another life came late");
         return conflict(frozen::task::other_life(id));
     }
@@ -185,7 +181,7 @@ pub(crate) fn set_status(apply: &mut Apply<'_>, request: &v1::SetWorkerStatus) -
         let title = event::worker_title(apply, id)?;
         event::note_node(apply, id.0, EventDetail::WorkerStopped { worker: title })?;
     }
-    if request.is_watched && apply.has(format::ROLLOUTS) {
+    if request.is_watched {
         worker.watched_ms = apply.head.cluster_time_ms.max(1);
     }
     if request.wish {

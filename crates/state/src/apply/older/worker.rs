@@ -20,7 +20,4 @@ pub(crate) fn drop_newer_properties(apply: &Apply<'_>, worker: &mut Worker) {
     if format < 4 {
         worker.understands = 0;
     }
-    if format < 3 {
-        worker.life = 0;
-    }
 }

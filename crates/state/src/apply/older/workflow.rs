@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use cairn_model::error::Fault;
-use cairn_model::limits::WAITERS_MAX;
-use cairn_model::proto::v1::{InvocationRow, Run, RunEntry, RunState, WorkflowRow};
+use cairn_model::error::{Fault, Reject};
+use cairn_model::limits::{RUN_TIMERS_MAX, WAITERS_MAX};
+use cairn_model::proto::v1::run_entry::Kind;
+use cairn_model::proto::v1::{InvocationRow, Run, RunEnd, RunEntry, RunState, WorkflowRow};
 use cairn_model::rules::format;
 use cairn_model::rules::workflow::is_ended;
 use cairn_model::table::Table;
@@ -19,8 +20,8 @@ use crate::error::{ApplyError, limit_reached};
 use crate::rows::workflow::object::results::{INDEX_BYTES, row};
 use crate::rows::workflow::{index, object};
 use crate::schema::{
-    IDEMPOTENCY_KEYS, INVOCATIONS, KEPT_RESULTS, RUNS, RunKey, STUCK_RUNS, Topic, TopicRef, UNANSWERED, WAITERS,
-    WaiterKey,
+    EntryKey, IDEMPOTENCY_KEYS, INVOCATIONS, KEPT_RESULTS, RUN_ENTRIES, RUNS, RunKey, STUCK_RUNS, Topic, TopicRef,
+    UNANSWERED, WAITERS, WaiterKey,
 };
 use crate::wording::frozen;
 
@@ -60,6 +61,37 @@ pub(crate) fn failure(apply: &Apply<'_>, entry: RunEntry) -> RunEntry {
 pub(crate) fn resume(apply: &mut Apply<'_>, run: &mut Run) -> Result<(), Fault> {
     run.set_state(RunState::Running);
     dispatch::place(apply, run)
+}
+
+/// The entries that a restarting run's host lists as unused. Before format 8 a position may be listed twice, or be one
+/// that the handler has not seen. Before format 7 a cancellation that it has seen is dropped.
+pub(crate) fn unused_entries(apply: &Apply<'_>, run: &Run, end: &RunEnd) -> Result<Vec<RunEntry>, Fault> {
+    let is_kept = |entry: &RunEntry| {
+        entry.kind() == Kind::Signal || entry.kind() == Kind::Cancel && apply.has(format::DURABLE_RUNS)
+    };
+    let mut entries = Vec::new();
+    for position in end.unused.iter().copied() {
+        entries.extend(RUN_ENTRIES.get(&apply.rows, EntryKey { run: run.number, position })?.filter(is_kept));
+    }
+    Ok(entries)
+}
+
+/// Before format 10 a restart upgrades a run to the `newest` version that was ever served, if no host is live.
+pub(crate) fn version_without_host(apply: &Apply<'_>, newest: Option<u32>) -> Option<u32> {
+    if apply.has(format::VERSION_GATE) { None } else { newest }
+}
+
+/// Before format 8 a deployment's run has a limit on its sleeps.
+pub(crate) fn refusal_of_sleep(apply: &Apply<'_>, run: &Run) -> Option<Reject> {
+    if apply.has(format::LARGE_RUNS) || run.timers.len() < RUN_TIMERS_MAX {
+        return None;
+    }
+    Some(Reject::LimitReached { what: frozen::limit::SLEEPS.into(), limit: RUN_TIMERS_MAX as u64 })
+}
+
+/// Before format 8 a wrong row stays in most indexes. Released members stop at such a row of the other three.
+pub(crate) fn keeps_wrong_listing(apply: &Apply<'_>, table: Table) -> bool {
+    !apply.has(format::CONTAINMENT) && !matches!(table, Table::RunEnds | Table::CallEnds | Table::Objects)
 }
 
 /// Builds the counters and indexes of format 7 for the runs of earlier formats.

@@ -49,12 +49,11 @@ pub(crate) fn change(apply: &mut Apply<'_>, change: &v1::ChangeInstances) -> Res
         sometimes!("the instances of a job had changed before the leader's decision was applied");
         return Ok(false);
     };
-    let has_suspects = apply.has(cairn_model::rules::format::SUSPICION);
     for id in &change.silence {
         silence(apply, TaskId(*id))?;
     }
     for (ids, is_withheld) in [(&change.withhold, true), (&change.offer, false)] {
-        for id in ids.iter().filter(|_| has_suspects) {
+        for id in ids {
             set_withheld(apply, TaskId(*id), is_withheld)?;
         }
     }

@@ -37,10 +37,6 @@ pub(crate) fn report_health(
             set_health(apply, task, id, change.healthy, &change.trouble)?;
         }
     }
-    // Earlier formats store neither the status of templates nor progress.
-    if !apply.has(format::ROLLOUTS) {
-        return Ok(v1::ReportHealthReply {});
-    }
     for change in report.templates.iter().take(HEALTH_CHANGES_MAX) {
         if let Some(task) = running(apply, change.task, change.token)? {
             set_templates(apply, task, change.status.clone().unwrap_or_default())?;

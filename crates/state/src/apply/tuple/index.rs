@@ -9,8 +9,8 @@ use cairn_model::rules::format::TUPLE_QUEUES;
 use cairn_model::rules::tuple::pattern;
 use cairn_model::table::Read;
 
-use crate::apply::Apply;
-use crate::rows::tuple::index::{self, counters, deadline_key, each_row, find, match_keys, space, spaces};
+use crate::apply::{Apply, older};
+use crate::rows::tuple::index::{self, deadline_key, each_row, find, match_keys, space, spaces};
 use crate::schema::{
     SPACE_REMOVALS, SpaceKey, TUPLE_DEADLINES, TUPLE_MATCHES, TUPLE_REMOVALS, TUPLE_SPACES, TUPLES, TupleName,
 };
@@ -119,7 +119,7 @@ fn delete_removed(apply: &mut Apply<'_>, removal: u64) -> Result<(), Fault> {
         SPACE_REMOVALS.remove(&mut apply.rows, SpaceKey { space, number: removal })?;
         change_space(apply, space, |row| row.removed_bytes -= pattern::bytes(&tuple.fields))?;
     } else {
-        counters_mut(apply).forgotten = counters(&apply.head).forgotten.max(tuple.id);
+        older::store::note_forgotten(apply, tuple.id);
     }
     change_space(apply, space, |row| (row.rows, row.forgotten) = (row.rows - 1, row.forgotten.max(tuple.id)))?;
     let counters = counters_mut(apply);

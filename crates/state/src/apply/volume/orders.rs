@@ -267,7 +267,6 @@ pub(super) fn on_report(
     report: &VolumeReport,
 ) -> Result<(), Fault> {
     if report.is_busy
-        && apply.has(format::SIZED_VOLUMES)
         && let Some(order) = volume.orders.first_mut()
         && order.token == report.token
         && [volume.home, order.to].contains(&from)

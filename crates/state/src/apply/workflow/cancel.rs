@@ -55,7 +55,9 @@ fn cancel_one(apply: &mut Apply<'_>, key: &RunKey, force: bool) -> Result<Vec<Ru
     } else if is_ended(&run) || run.cancelled && !force {
         // What it waits for now may be its compensation.
         tasks.clear();
-        children.retain(|_| !is_durable(apply));
+        if is_durable(apply) {
+            children.clear();
+        }
     } else if force || run.is_queued && run.fence == 0 {
         // A run that has never left the queue has nothing to compensate.
         run.cancelled = true;

@@ -13,7 +13,7 @@ use cairn_model::proto::v1::{
 };
 use cairn_model::rules::format;
 
-use super::run::{append, is_durable, put};
+use super::run::{append, put};
 use super::{cancel, host, object, pause, reset, retention, settings, signal};
 use crate::apply::namespace::account;
 use crate::apply::{Apply, older};
@@ -31,8 +31,7 @@ const TRACE_BYTES_MAX: usize = 55;
 pub(crate) fn change(apply: &mut Apply<'_>, change: &ChangeRun, user: &str) -> Result<ChangeRunReply, ApplyError> {
     let workflow = &*change.workflow;
     let id = &*change.id;
-    let has_trace = is_durable(apply) && change.trace.len() <= TRACE_BYTES_MAX;
-    let trace = if has_trace { change.trace.clone() } else { String::new() };
+    let trace = if change.trace.len() <= TRACE_BYTES_MAX { change.trace.clone() } else { String::new() };
     let new = Run { workflow: workflow.into(), id: id.into(), key: change.key.clone(), trace, ..Run::default() };
     match &change.change {
         Some(Change::Start(it)) => start(apply, new, &it.input),

@@ -86,10 +86,8 @@ pub(super) fn perform(apply: &mut Apply<'_>, run: &Run, record: &RunRecord, host
     }
     let done = match &record.kind {
         _ if is_new && !record.deferred.is_empty() => return Ok(Outcome::Deferred(record.deferred.clone())),
-        _ if is_durable(apply) && !record.deferred.is_empty() => Err(KvReject::NoSpace.into()),
-        _ if is_durable(apply) && !record.refused.is_empty() => {
-            Err(Reject::Invalid { field: "change".into(), why: short(&record.refused) })
-        }
+        _ if !record.deferred.is_empty() => Err(KvReject::NoSpace.into()),
+        _ if !record.refused.is_empty() => Err(Reject::Invalid { field: "change".into(), why: short(&record.refused) }),
         Some(Said::Child(child)) => catch(start_child(apply, run, record, child, &host.user))?,
         Some(Said::Task(command)) => catch(start_task(apply, run, record, command, &host.user))?,
         Some(Said::Operation(operation)) => {

@@ -86,7 +86,7 @@ fn check_permissions(apply: &Apply<'_>, user: &str, serves: &[Served]) -> Result
 }
 
 pub(crate) fn keep_host(apply: &mut Apply<'_>, keep: &KeepHost, user: &str) -> Result<KeepHostReply, ApplyError> {
-    let protocol = if is_durable(apply) { keep.protocol.min(PROTOCOL) } else { 0 };
+    let protocol = keep.protocol.min(PROTOCOL);
     let reply =
         KeepHostReply { lease_ms: HOST_LEASE.as_millis() as u64, protocol, has_queue: apply.has(format::RUN_QUEUES) };
     let name = frozen::noun::host(keep.id);

@@ -22,7 +22,7 @@ use super::run::{
     take,
 };
 use super::{host, object, overflow, quarantine, signal, space};
-use crate::apply::Apply;
+use crate::apply::{Apply, older};
 use crate::error::{ApplyError, not_found};
 use crate::rows::workflow::{self, tail};
 use crate::rows::{self, calendar, damage};
@@ -170,7 +170,7 @@ fn apply_record(
         Said::Progress(_) => be_stuck(run, frozen::run::RECORD_OF_INVOKER),
         // The result is already in the journal; the workflow host had not seen it yet.
         Said::Sleep(_) if effect::is_answered(apply, run, record)? => {}
-        Said::Sleep(sleep) if sleep.closes_signals && apply.has(format::UNREAD_SIGNALS) => {
+        Said::Sleep(sleep) if sleep.closes_signals => {
             append(apply, run, entry(record, Kind::Sleep, signals::CLOSED, ""))?;
         }
         Said::Sleep(sleep) => start_timer(apply, run, record.call, sleep.span_ms, host)?,
@@ -327,14 +327,16 @@ fn start_timer(apply: &mut Apply<'_>, run: &mut Run, call: u64, span_ms: u64, ho
 /// Restarts a run with a new journal, which keeps unconsumed signals and a cancellation that the handler has not had.
 fn restart(apply: &mut Apply<'_>, run: &mut Run, end: &RunEnd) -> Result<(), Fault> {
     let mut unused = Vec::new();
-    let mut listed = BTreeSet::new();
-    let is_unbounded = !apply.has(format::CONTAINMENT);
-    for place in end.unused.iter().filter(|place| is_unbounded || **place < end.seen && listed.insert(**place)) {
-        let entry = RUN_ENTRIES.get(&apply.rows, EntryKey { run: run.number, position: *place })?;
-        unused.extend(entry.filter(|it| it.kind() == Kind::Signal || it.kind() == Kind::Cancel && is_durable(apply)));
+    if apply.has(format::CONTAINMENT) {
+        let mut listed = BTreeSet::new();
+        for place in end.unused.iter().filter(|place| **place < end.seen && listed.insert(**place)) {
+            unused.extend(RUN_ENTRIES.get(&apply.rows, EntryKey { run: run.number, position: *place })?);
+        }
+    } else {
+        unused = older::workflow::unused_entries(apply, run, end)?;
     }
-    let unseen = tail(&apply.rows, run, end.seen)?;
-    unused.extend(unseen.into_iter().filter(|entry| matches!(entry.kind(), Kind::Signal | Kind::Cancel)));
+    unused.extend(tail(&apply.rows, run, end.seen)?);
+    unused.retain(|entry| matches!(entry.kind(), Kind::Signal | Kind::Cancel));
     clear(apply, run)?;
     clear_timers(apply, run, 0)?;
     run.generation += 1;
@@ -353,7 +355,7 @@ fn restart(apply: &mut Apply<'_>, run: &mut Run, end: &RunEnd) -> Result<(), Fau
             let newest = workflow::host::newest(&apply.rows, &run.workflow)?;
             // A version that no live host serves may have been withdrawn.
             run.version =
-                newest.live.or(newest.ever.filter(|_| !apply.has(format::VERSION_GATE))).unwrap_or(run.version);
+                newest.live.or(older::workflow::version_without_host(apply, newest.ever)).unwrap_or(run.version);
         }
     } else {
         run.children.clear();

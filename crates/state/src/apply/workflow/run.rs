@@ -7,12 +7,11 @@ use cairn_model::proto::v1::{self, PendingCall, Run, RunEntry, run_entry};
 use cairn_model::rules::damage::Subject;
 use cairn_model::rules::format;
 use cairn_model::rules::workflow::{Bounds, is_ended, signals};
-use cairn_model::table::Table;
 use cairn_model::time::{ClusterTime, WallTime};
 
 use super::{kept, overflow, settings};
-use crate::apply::Apply;
 use crate::apply::namespace::account;
+use crate::apply::{Apply, older};
 use crate::rows::namespace::account::Delta;
 use crate::rows::workflow::{index, object};
 use crate::rows::{calendar, task};
@@ -69,8 +68,7 @@ fn drop_listing(apply: &mut Apply<'_>, slot: &Slot<RunKey>, key: &RunKey) -> Res
     let table = slot.table;
     let subject = Subject::Run(key.workflow().into(), key.id().into());
     apply.found.report(subject, frozen::damage::listed_wrongly(table.name()));
-    // Released members stop at such a row of these tables, and keep one of the others.
-    if apply.has(format::CONTAINMENT) || matches!(table, Table::RunEnds | Table::CallEnds | Table::Objects) {
+    if !older::workflow::keeps_wrong_listing(apply, table) {
         slot.remove(&mut apply.rows)?;
     }
     Ok(())

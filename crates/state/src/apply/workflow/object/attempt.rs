@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use cairn_model::backoff::Backoff;
 use cairn_model::error::{Fault, KvReject, Reject};
-use cairn_model::limits::{RUN_CHILDREN_MAX, RUN_TIMERS_MAX, STACK_TRACE_BYTES_MAX};
+use cairn_model::limits::{RUN_CHILDREN_MAX, STACK_TRACE_BYTES_MAX};
 use cairn_model::proto::v1::attempt_progress::{Crash, End};
 use cairn_model::proto::v1::operation::Kind;
 use cairn_model::proto::v1::{AttemptProgress, Operation, Run, RunEntry, RunRecord, RunState, run_entry};
@@ -27,12 +27,12 @@ use cairn_model::wire::Wire as _;
 
 use super::operate::{self, Actor, Done};
 use super::{directory, entry_of, invocation, share, value};
-use crate::apply::Apply;
 use crate::apply::workflow::dispatch::{self, Preference};
 use crate::apply::workflow::end::end;
 use crate::apply::workflow::record::{be_stuck, fullness};
 use crate::apply::workflow::run::{self, append, derived_key, has_large_runs, put, set_timer, short, take, value_max};
 use crate::apply::workflow::{effect, host, overflow, pause, quarantine, space};
+use crate::apply::{Apply, older};
 use crate::error::{ApplyError, catch, conflict};
 use crate::rows::workflow::has_entry;
 use crate::rows::workflow::object::{CANCELLED, OVER_LIMIT, permission_to_call};
@@ -106,9 +106,7 @@ fn check(apply: &Apply<'_>, run: &Run, record: &RunRecord, operation: &Operation
     let invalid = |field: &str, why| Err(Reject::Invalid { field: field.into(), why });
     match &operation.kind {
         _ if let Some(why) = fullness(apply, run) => invalid("journal", why),
-        Some(Kind::Sleep(_)) if run.timers.len() >= RUN_TIMERS_MAX && !has_large_runs(apply) => {
-            Err(Reject::LimitReached { what: frozen::limit::SLEEPS.into(), limit: RUN_TIMERS_MAX as u64 })
-        }
+        Some(Kind::Sleep(_)) if let Some(reject) = older::workflow::refusal_of_sleep(apply, run) => Err(reject),
         // A call that is under way may go on, and so may free space.
         Some(Kind::Call(_)) if !record.deferred.is_empty() => Err(KvReject::NoSpace.into()),
         _ => check_operation(operation, value_max(apply)),
