@@ -22,6 +22,7 @@ from typing import IO
 
 import systems
 from lab import Machine, isolate, until
+from launching import Program
 from systems import INGRESS, PORT, request
 
 PERIOD = 0.1
@@ -142,11 +143,10 @@ def measure(options: argparse.Namespace, system: str, case: Case, logs: Path, ph
         else:
             systems.start_cairn(options.cairn, options.callers, machines, machines[case.leader])
             environment = os.environ | {"CAIRN_ENDPOINTS": systems.endpoints(machines)}
-            errors = stack.enter_context(open(logs / "callers.log", "w"))
             command = [options.callers, "--role", "callers"]
-            program = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=errors, text=True)
-            stack.callback(program.kill)
-            background(callers.read, program.stdout)
+            program = Program(command, logs / "callers.log", env=environment, stdout=subprocess.PIPE, text=True)
+            stack.enter_context(program)
+            background(callers.read, program.process.stdout)
         callers.start(ROWS[system])
         until("an answer in each row", lambda: {row for row, _ in list(callers.ended)} >= set(ROWS[system]))
         time.sleep(2 + phase)

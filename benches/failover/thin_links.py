@@ -8,7 +8,6 @@ import contextlib
 import json
 import os
 import socket
-import subprocess
 import sys
 import tempfile
 import time
@@ -19,6 +18,7 @@ from pathlib import Path
 
 import restate
 from lab import Machine, isolate, sh, until
+from launching import Program
 from restate.serde import BytesSerde
 from systems import INGRESS, PORT, endpoints, request, start_etcd
 
@@ -131,7 +131,7 @@ def main() -> None:
     options = parser.parse_args()
     isolate()
     server = [sys.executable, "-Bm", "hypercorn", "--workers", "0", "--bind", DEPLOYMENT, "thin_links:app"]
-    subprocess.Popen(server, cwd=Path(__file__).parent, stderr=subprocess.DEVNULL)
+    Program(server, cwd=Path(__file__).parent)
     print("| system | load | large writes answered | elections | tasks lost | small puts answered | longest wait |")
     print("|---|---|--:|--:|--:|--:|--:|")
     if options.etcd:

@@ -17,6 +17,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from launching import Program
+
 ROUNDS = 40
 REQUESTS = 5000
 CAIRN, PROGRAMS = (str(Path(argument).resolve()) for argument in sys.argv[1:3])
@@ -76,7 +78,8 @@ def main() -> None:
     shell("ip link set lo up")
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = os.environ["CAIRN_ENDPOINTS"] = f"127.0.0.1:{free.getsockname()[1]}"
-    node = subprocess.Popen([CAIRN, "dev", "--listen", address, "--data-dir", "data"], stdout=subprocess.DEVNULL)
+    # In this process group, it also ends with a signal that ends this script.
+    node = Program([CAIRN, "dev", "--listen", address, "--data-dir", "data"], stderr=None, start_new_session=False)
     try:
         listener = socket.create_server(("0.0.0.0", 0))
         listener.settimeout(60)
@@ -86,8 +89,7 @@ def main() -> None:
             print(f"{name}: {statistics.median(times[name] for times in rounds):.1f} ms")
         print(f"a request to a fresh instance: {request_ms():.2f} ms")
     finally:
-        node.terminate()
-        node.wait()
+        node.stop()
 
 
 with tempfile.TemporaryDirectory() as directory:

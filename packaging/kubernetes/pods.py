@@ -14,6 +14,7 @@ import ssl
 import subprocess
 from pathlib import Path
 
+from launching import Program
 from manifests import MEMBERS, Object
 
 RUN = Path("/run")
@@ -52,7 +53,6 @@ class Pod:
         self.address = f"192.0.2.{serial}"
         self.network = f"pod{serial}"
         self.root = RUN / self.network
-        self.log = RUN / f"{serial:02}-{name}.log"
         self.spec = owner["spec"]["template"]["spec"]
         [self.container] = self.spec["containers"]
         self.connect()
@@ -60,8 +60,7 @@ class Pod:
         env = self.environment()
         words: list[str] = self.container["command"] + self.container["args"]
         command = [re.sub(r"\$\((\w+)\)", lambda match: env[str(match[1])], word) for word in words]
-        with self.log.open("w") as log:
-            self.process = subprocess.Popen(self.confine(command), env=env, stdout=log, stderr=log)
+        self.program = Program(self.confine(command), RUN / f"{serial:02}-{name}.log", env=env)
 
     def probe(self, kind: str) -> int | None:
         """Returns the HTTP status, or None without an answer. Like the kubelet, it has no token and no CA."""
@@ -86,8 +85,8 @@ class Pod:
 
     def delete(self, how: signal.Signals) -> int:
         """Signals the container, and returns its exit status. The pod's address then drops all packets."""
-        os.kill(int(shell(f"pgrep -P {self.process.pid}")), how)
-        status = self.process.wait(self.spec["terminationGracePeriodSeconds"])
+        os.kill(self.program.child(), how)
+        status = self.program.wait(self.spec["terminationGracePeriodSeconds"])
         shell(f"ip link delete {self.network}")
         return status
 

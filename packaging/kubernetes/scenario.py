@@ -19,7 +19,7 @@ def install() -> list[Pod]:
     (RUN / "secrets" / name).mkdir()
     for file in files:
         shutil.copy(file.removeprefix("--from-file="), RUN / "secrets" / name)
-    assert Pod(INIT, "cairn-init").process.wait(DEADLINE_SECONDS) == 0
+    assert Pod(INIT, "cairn-init").program.wait(DEADLINE_SECONDS) == 0
     others = [member(index) for index in range(1, MEMBERS["spec"]["replicas"])]
     assert others[0].probe("startup") is None
     pods = [member(0), *others]
@@ -57,8 +57,8 @@ def lose_volume(pods: list[Pod]) -> None:
     pods[0].delete(SIGKILL)
     shutil.rmtree(RUN / "claims/data-cairn-0")
     refused = member(0)
-    assert refused.process.wait(DEADLINE_SECONDS) != 0
-    assert f"cairn cluster remove {old}" in refused.log.read_text()
+    assert refused.program.wait(DEADLINE_SECONDS) != 0
+    assert f"cairn cluster remove {old}" in refused.program.output()
     pods[1].execute(documented("cluster remove ID").partition(" -- ")[2].replace("ID", str(old)))
     pods[0] = member(0)
 

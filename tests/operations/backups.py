@@ -1,10 +1,10 @@
 """backups.py ROUNDS backs PostgreSQL up to S3 under transfers and forced checkpoints, restores each backup, and then makes backups fail."""
 
-import subprocess
 import sys
 
 from cluster import production
 from lab import LAB, cairn, say, sh, until
+from launching import Program
 
 ROUNDS = int(sys.argv[1])
 JOB = """name = "{var:name}"
@@ -75,9 +75,9 @@ def fail_backups(cluster, home):
     fails("capture the volume")
     sh(ballast.format("truncate -s 400M"))
 
-    backup = subprocess.Popen(["cairn", "volume", "backup", "bank/0"])
+    backup = Program(["cairn", "volume", "backup", "bank/0"])
     while not is_frozen():
-        assert backup.poll() is None, "the freeze was not seen"
+        assert backup.is_running(), f"the freeze was not seen: {backup.output()}"
     sh(f"ssh {home.name} systemctl kill -s KILL --kill-whom main cairn")
     until("the database is thawed", lambda: not is_frozen(), 35)
     backup.wait()

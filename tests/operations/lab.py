@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 
 import waiting
+from launching import Program
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 LAB = Path(os.environ["LAB"])
@@ -92,12 +93,12 @@ class Machine:
                 ip link add {name} master switch up type veth peer name eth0 address 02:00:00:00:00:{address[-2:]} netns {name}
                 ip -n {name} address add {address}/24 dev eth0; ip -n {name} link set eth0 up""")
             enter = f"echo 0 > {self.group}/cgroup.procs; exec nsenter --net=/run/netns/{name}"
-            process = subprocess.Popen(f"{enter} unshare -mpuiC --kill-child boot {name}", shell=True, cwd=self.dir)
-            init = until("init starts", lambda: sh(f"pgrep -xP {process.pid} systemd", None))
-            (self.dir / "pid").write_text(init)
-            until("systemd answers", lambda: sh(f"ssh {name} systemctl show -p Version", None))
-            self.boots += 1
-            process.wait()
+            boot = ["sh", "-c", f"{enter} unshare -mpuiC --kill-child boot {name}"]
+            with Program(boot, cwd=self.dir, stdout=None, stderr=None) as machine:
+                (self.dir / "pid").write_text(str(machine.child("systemd")))
+                until("systemd answers", lambda: sh(f"ssh {name} systemctl show -p Version", None))
+                self.boots += 1
+                machine.wait()
             (self.dir / "pid").unlink()
             until("all processes end", lambda: "populated 0" in (self.group / "cgroup.events").read_text())
             sh(f"ip link delete {name}; ip netns delete {name}; find {self.group} -type d -delete")

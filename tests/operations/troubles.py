@@ -3,10 +3,10 @@
 import glob
 import itertools
 import mmap
-import subprocess
 
 import shop
 from lab import SERVERS, WORKERS, cairn, say, sh, until
+from launching import Program
 
 RELEASES = itertools.count(2)
 (FAKETIME,) = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
@@ -43,10 +43,11 @@ def flood(cluster, rng):
     sh("""cairn auth role add batch; cairn auth role grant batch readwrite bench/ --prefix
         (umask 077; cairn token create --role batch > batch.token)""")
     bench = "cairn bench put --token-file batch.token --clients 10000 --connections 64 --value-bytes 100 --seconds 30"
-    with subprocess.Popen(bench.split(), stdout=subprocess.DEVNULL) as flooder:
+    with Program(bench.split()) as flooder:
         cluster.shows("overloaded")
         cluster.customers.await_orders()
-        assert flooder.poll() is None, "the shop has taken no orders during the flood"
+        assert flooder.is_running(), f"the shop has taken no orders during the flood: {flooder.output()}"
+        flooder.wait()
     sh("cairn auth role delete batch")
     sh("cairn kv del bench/ --prefix")
     sh(f"cairn kv compact {cairn('kv put bench/end now')['revision']} --physical; cairn cluster defragment")
@@ -154,9 +155,10 @@ def wrong_clock(cluster, rng):
 
 def interrupted_backup(cluster, rng):
     """The database's machine loses its power during a backup. The next backup must work."""
-    with subprocess.Popen("cairn volume backup shop:db/0".split(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL):
+    with Program("cairn volume backup shop:db/0".split()) as backup:
         until("the backup begins", lambda: "db/backup-0" in sh("cairn task list"))
         lose(cluster, rng, cluster.database(), lambda it: it.power_off(), lambda it: it.power_on())
+        backup.wait()
     cluster.customers.await_orders()
     until("a backup succeeds", lambda: "is backed up" in sh("cairn volume backup shop:db/0", None))
 

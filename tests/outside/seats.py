@@ -16,26 +16,21 @@ import threading
 import urllib.request
 from pathlib import Path
 
+from launching import Program
 from waiting import until
 
 PROGRAM, CAIRN = sys.argv[1:]
 NODES = [1, 2, 3]
 PEERS = ",".join(f"127.0.0.1:740{node}" for node in NODES)
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-processes = {}
+programs = {}
 sold = {}
 is_over = threading.Event()
 
 
 def start(node):
-    with open(f"n{node}.out", "a") as output:
-        command = [PROGRAM, f"n{node}", f"127.0.0.1:800{node}", f"127.0.0.1:740{node}", PEERS]
-        processes[node] = subprocess.Popen(command, stdout=output, env=os.environ | {"CREDENTIALS": "secrets"})
-
-
-def kill(node):
-    processes[node].kill()
-    processes[node].wait()
+    command = [PROGRAM, f"n{node}", f"127.0.0.1:800{node}", f"127.0.0.1:740{node}", PEERS]
+    programs[node] = Program(command, Path(f"n{node}.out"), stderr=None, env=os.environ | {"CREDENTIALS": "secrets"})
 
 
 def call(node, method, path):
@@ -63,7 +58,7 @@ def await_sales(nodes):
 
 def leader():
     def last_term(node):
-        return max(map(int, re.findall(r"leading in term (\d+)", Path(f"n{node}.out").read_text())), default=0)
+        return max(map(int, re.findall(r"leading in term (\d+)", programs[node].output())), default=0)
 
     return max(NODES, key=last_term)
 
@@ -84,17 +79,17 @@ def main():
     await_sales(NODES)
 
     killed = leader()
-    kill(killed)
+    programs[killed].kill()
     await_sales([node for node in NODES if node != killed])
     start(killed)
     await_sales(NODES)
 
-    kill(1)
+    programs[1].kill()
     shutil.rmtree("n1")
     start(1)
     await_sales(NODES)
     until("the new member votes", lambda: voters() == [2, 3, 4])
-    kill(2)
+    programs[2].kill()
     await_sales([1, 3])
 
     is_over.set()
@@ -104,9 +99,8 @@ def main():
     for node in [1, 3]:
         assert sold.items() <= call(node, "GET", "/orders").items(), f"node {node} has lost a seat"
     for node in [1, 3]:
-        processes[node].terminate()
-        assert processes[node].wait(30) == 0
-        assert Path(f"n{node}.out").read_text().endswith("stopped\n")
+        assert programs[node].stop(30) == 0
+        assert programs[node].output().endswith("stopped\n")
     print(f"{len(sold)} seats were sold, each once")
 
 

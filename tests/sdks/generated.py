@@ -16,7 +16,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote
 
-from harness import HERE, Cairn, Program, Restate, free_port, request, until
+from harness import HERE, Cairn, Restate, Server, free_port, request, until
 
 HOUR = 3_600_000
 MIB = 1 << 20
@@ -238,7 +238,7 @@ def start_servers(stack):
     environment = {**os.environ, "RESTATE_LOGGING": "ERROR"}
     for server, (mode, suffix) in itertools.product(servers, SUFFIXES.items()):
         port = free_port()
-        server.add(Program(stack, ["node", "interpreter.ts", port, mode, suffix], port, cwd=HERE / "typescript", env=environment))
+        server.add(Server(stack, ["node", "interpreter.ts", port, mode, suffix], port, cwd=HERE / "typescript", env=environment))
         until("the interpreter answers", lambda: post(server, f"Plain{suffix}/run", []).status == 200)
     return servers
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import waiting
+from launching import Program
 
 HERE = Path(__file__).resolve().parent
 PATIENCE = 60
@@ -68,31 +69,17 @@ def request(port, method, path, body=None, headers=None, tls=None):
         return Answer(response.status, {name.lower(): text for name, text in response.getheaders()}, response.read())
 
 
-class Program:
-    """A process that listens on a port, with its output in a file."""
+class Server(Program):
+    """A program that listens on a port, and ends with the `ExitStack`."""
 
     def __init__(self, stack, command, port, **options):
-        self.command, self.port, self.options = [str(it) for it in command], port, options
-        self.log = stack.enter_context(tempfile.TemporaryFile())
-        stack.callback(self.kill)
-        self.start()
+        self.port = port
+        stack.push(self)
+        super().__init__(command, **options)
 
     def start(self):
-        self.process = subprocess.Popen(self.command, stdout=self.log, stderr=self.log, start_new_session=True, **self.options)
-        until(f"{self.command} listens", self.listens)
-
-    def listens(self):
-        assert self.process.poll() is None, f"{self.command} has ended: {self.output()}"
-        socket.create_connection(("127.0.0.1", self.port)).close()
-        return True
-
-    def kill(self):
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.process.pid, 9)
-        self.process.wait()
-
-    def output(self):
-        return os.pread(self.log.fileno(), 1 << 26, 0).decode(errors="replace")
+        super().start()
+        self.until("it listens", lambda: socket.create_connection(("127.0.0.1", self.port))).close()
 
 
 def command_of(sdk, port, mode, key=""):
@@ -118,7 +105,7 @@ def deployment(stack, name, key="", **variables):
     """`name` is SDK-MODE."""
     (sdk, mode), port = name.split("-"), free_port()
     environment = {**os.environ, "KEY": key, "RESTATE_LOGGING": "WARN", **variables}
-    return Program(stack, command_of(sdk, str(port), mode, key), port, cwd=HERE / sdk, env=environment)
+    return Server(stack, command_of(sdk, str(port), mode, key), port, cwd=HERE / sdk, env=environment)
 
 
 class Cairn:
@@ -133,7 +120,7 @@ class Cairn:
         command = [os.environ["CAIRN"], "start", "--data-dir", self.directory, "--listen", self.address]
         command += ["--ingress", f"127.0.0.1:{self.ingress}", "--admin", f"127.0.0.1:{self.admin}"]
         origin = [] if "--join" in options else ["--bootstrap"]
-        self.program = Program(stack, [*command, *options, *origin], self.ingress)
+        self.program = Server(stack, [*command, *options, *origin], self.ingress)
         self.program.command = [*command, *map(str, options)]
         self.ready()
 
@@ -180,7 +167,7 @@ class Restate:
         environment = {f"RESTATE_{name}BIND_ADDRESS": f"127.0.0.1:{port}" for name, port in ports.items()}
         environment |= {"RESTATE_DISABLE_TELEMETRY": "true", "RESTATE_DEFAULT_NUM_PARTITIONS": "4"}
         command = [os.environ["RESTATE"], "--node-name", "one", "--base-dir", stack.enter_context(tempfile.TemporaryDirectory())]
-        self.program = Program(stack, command, self.ingress, env={**os.environ, **environment})
+        self.program = Server(stack, command, self.ingress, env={**os.environ, **environment})
 
     def key(self):
         return ""

@@ -19,7 +19,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import HERE, Cairn, Program, deployment, free_port, request, run_each, same, until
+from harness import HERE, Cairn, Server, deployment, free_port, request, run_each, same, until
 from scenarios import Client
 
 TESTS = []
@@ -201,7 +201,7 @@ def calls_leave_a_frozen_worker(stack):
     until("the member is a worker", lambda: cairn.run("worker", "drain", 1).returncode == 0)
     options = ["--data-dir", f"{files}/worker", "--listen", f"127.0.0.1:{port}", "--join", cairn.address, "--role", "worker"]
     stack.callback(cairn.run, "stop-tasks", *options[:2])
-    worker = Program(stack, [os.environ["CAIRN"], "start", *options], port)
+    worker = Server(stack, [os.environ["CAIRN"], "start", *options], port)
     # The directory tells these instances from those of other tests.
     command = [shutil.which("node"), f"--title={files}", str(HERE / "typescript/services.ts"), "$PORT_HTTP", "h2"]
     cairn.does("job", "run", job_file(files, 1, command))
@@ -414,7 +414,7 @@ def a_cancellation_ends_a_handler_that_throws_before_its_first_await(stack):
 
 def slow(stack):
     port = free_port()
-    return Program(stack, [sys.executable, HERE / "python/slow.py", port], port)
+    return Server(stack, [sys.executable, HERE / "python/slow.py", port], port)
 
 
 @test
@@ -445,7 +445,7 @@ def a_stopping_member_lets_its_steps_end_and_takes_no_calls(stack):
     for _ in range(3):
         same(it.call("Plain/run", ["sleep", 2_000], ["value", large])[1], large)
     (files / "go").touch()
-    same((it.attach(call).json, first.program.process.wait(60)), ("x", 0))
+    same((it.attach(call).json, first.program.wait(60)), ("x", 0))
 
 
 @test
@@ -571,7 +571,7 @@ def the_examples_of_the_docs_run(stack):
         (directory / file).write_text(re.search(f"```{language}\n(.*?)```", page, re.S)[1].replace("9080", str(port)))
         with contextlib.ExitStack() as inner:
             cairn = Cairn(inner)
-            cairn.add(Program(inner, command, port, cwd=directory))
+            cairn.add(Server(inner, command, port, cwd=directory))
             same([cairn.request("POST", "/Counter/ann/add", 5).json for _ in range(2)], [5, 10])
             same((cairn.request("GET", "/Counter/ann/total").json, cairn.json("object", "get", "Counter/ann")["state"]), (10, {"total": 10}))
 

@@ -1,0 +1,1 @@
+../../tests/waiting.py
