@@ -206,7 +206,7 @@ impl Transport {
         self.relink();
     }
 
-    /// Records the address that a peer advertises. The state may lack it, or have a different one.
+    /// Records the address that a peer advertises when it opens a stream. The state may lack it, or have a different one.
     pub fn introduce(&mut self, id: NodeId, address: Address) {
         let known = self.known.get(&id);
         let room = known.is_some() || self.introduced.contains_key(&id) || self.strangers() < MEMBERS_MAX;
@@ -215,7 +215,19 @@ impl Transport {
         }
         sometimes!(known.is_some_and(|at| *at != address), "a member said that it is elsewhere than the state has it");
         self.introduced.insert(id, address);
+        self.reopen_refused(id);
         self.relink();
+    }
+
+    /// Opens the streams again that a peer's port has refused. The peer is back, so they need not wait out their backoff.
+    fn reopen_refused(&mut self, id: NodeId) {
+        let Some(mut link) = self.links.remove(&id) else { return };
+        for (stream, content) in [(&mut link.control, Content::Control), (&mut link.entries, Content::Entries)] {
+            if stream.is_refused.load(Relaxed) {
+                *stream = self.open(id, content, link.addresses.clone());
+            }
+        }
+        self.links.insert(id, link);
     }
 
     /// The number of introduced peers that are not in the state.

@@ -4,6 +4,7 @@ mod calendar;
 mod effects;
 mod executors;
 mod leases;
+mod restarts;
 mod rows;
 mod watches;
 
