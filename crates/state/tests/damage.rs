@@ -117,6 +117,29 @@ fn a_bit_that_flips_at_rest_is_harmless_or_named_and_corrected() {
 }
 
 #[test]
+fn after_a_crash_damage_in_the_newest_commit_leads_to_the_one_before() {
+    let sample = sample();
+    let newest_slot = 64 + 128 * usize::from(sample.crashed[9] & 1);
+    let newest_rows = sample.crashed.windows(10).enumerate().filter(|(_, it)| it == b"value 199;").map(|(at, _)| at);
+    for offsets in [vec![newest_slot + 20], newest_rows.collect()] {
+        let mut bytes = sample.crashed.clone();
+        for at in offsets {
+            bytes[at] ^= 1;
+        }
+        let disk = disk_with(&bytes);
+        let mut state = State::open_from(disk.clone(), Index(0), Index(150), format::NEWEST).unwrap();
+        assert_eq!(state.applied().0, Index(150));
+        for index in 151..=LAST.0 {
+            state.apply(&[put(index)]).unwrap();
+        }
+        state.checkpoint().unwrap();
+
+        let after_another_crash = open(&disk_with(&read(&*disk))).unwrap();
+        assert_eq!(after_another_crash.reader().full_digest().unwrap(), sample.digest);
+    }
+}
+
+#[test]
 fn a_bit_that_flips_in_an_open_file_is_scrubbed_and_never_read_or_copied() {
     let sample = sample();
     let mut rng = Rng::from_seed([0; 32]).stream("open");

@@ -112,7 +112,10 @@ impl Store {
         let what = || format!("write the state at {}", head.applied_index);
         let mut txn = txn.into_inner().expect("the rows have spilled");
         txn.open_table(HEAD).context(what)?.insert((), &*head.encode_to_vec()).context(what)?;
-        if !is_durable {
+        if is_durable {
+            // This saves the state of redb's allocator, which a start after a crash would rebuild in two passes.
+            txn.set_quick_repair(true);
+        } else {
             txn.set_durability(Durability::None).context(what)?;
         }
         txn.commit().context(what)?;
@@ -223,7 +226,8 @@ impl State {
 
     fn load(disk: &dyn Disk, name: &str, db: &Database, newest: u32) -> Result<v1::Head, Fault> {
         let what = || format!("read {name} in {}", disk.describe());
-        let txn = db.begin_write().context(what)?;
+        let mut txn = db.begin_write().context(what)?;
+        txn.set_quick_repair(true);
         let head = {
             let head = read_head(&txn.open_table(HEAD).context(what)?)?;
             if let Err(why) = format::check(head.format, newest) {

@@ -4,7 +4,6 @@ use std::io;
 use std::io::ErrorKind::{InvalidData, UnexpectedEof};
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use cairn_model::error::{Context, Fault};
 use cairn_model::ids::Index;
@@ -123,7 +122,7 @@ impl Deref for StateFile {
 impl StateFile {
     /// Opens a database, or creates an empty one. Verifies every page first, and leaves a damaged file untouched.
     ///
-    /// The state must have applied the entry `floor`. redb takes a damaged commit for a torn one, and falls back to the
+    /// The state must have applied the entry `floor`. After a crash a damaged commit gives way to the
     /// commit before it, but the log may have dropped the entries between the two.
     pub(crate) fn open(disk: &dyn Disk, name: &str, floor: Index) -> Result<Self, Fault> {
         let label = label(disk, name);
@@ -142,25 +141,19 @@ impl StateFile {
                  first start was interrupted, check its disk"
             );
         }
-        if !is_new && let Err(error) = verify(disk, &file, floor) {
+        let select = |(commit, _)| Header::read(&file)?.select(&commit, &file);
+        if !is_new && let Err(error) = verify(disk, &file, floor).and_then(select) {
             sometimes!(error.kind() == InvalidData, "a state file was found damaged when it was opened");
             return Err(open_failure(&label, error.into()));
         }
-        Self::over(disk, name, file, is_new)
+        Self::over(disk, name, file)
     }
 
-    fn over(disk: &dyn Disk, name: &str, file: VerifiedFile, is_new: bool) -> Result<Self, Fault> {
+    fn over(disk: &dyn Disk, name: &str, file: VerifiedFile) -> Result<Self, Fault> {
         let label = label(disk, name);
         let integrity = file.integrity.clone();
-        let repaired = Arc::new(AtomicBool::new(false));
-        let mut builder = Builder::new();
-        builder.set_cache_size(disk.cache_bytes());
-        let note = repaired.clone();
-        builder.set_repair_callback(move |_| note.store(true, Ordering::Relaxed));
-        let db = builder.create_with_backend(file).map_err(|error| open_failure(&label, error))?;
-        let repaired = repaired.load(Ordering::Relaxed);
-        sometimes!(repaired, "a state was opened that had not been closed");
-        sometimes!(!repaired && !is_new, "a state was opened that had been closed");
+        let opened = Builder::new().set_cache_size(disk.cache_bytes()).create_with_backend(file);
+        let db = opened.map_err(|error| open_failure(&label, error))?;
         Ok(Self { db, name: name.into(), label, integrity })
     }
 
@@ -169,7 +162,7 @@ impl StateFile {
     pub(crate) fn reopen(disk: &dyn Disk, name: &str, integrity: Arc<Integrity>) -> Result<Self, Fault> {
         let label = label(disk, name);
         let file = disk.open(name).context(|| format!("open {label}"))?;
-        Self::over(disk, name, VerifiedFile { file, integrity }, false)
+        Self::over(disk, name, VerifiedFile { file, integrity })
     }
 
     /// An empty database in memory, which stands in for the file `name` that cannot be opened.
@@ -213,21 +206,24 @@ fn open_failure(label: &str, error: DatabaseError) -> Fault {
     }
 }
 
-/// The head of the commit that redb will open. It does not write to the file.
+/// The head of the commit that a start would open. It does not write to the file.
 pub(crate) fn verified_head(disk: &dyn Disk, name: &str) -> Result<v1::Head, Fault> {
     let label = label(disk, name);
     let file = VerifiedFile { file: disk.open(name).context(|| format!("open {label}"))?, integrity: Arc::default() };
-    verify(disk, &file, Index(0)).map_err(|error| open_failure(&label, error.into()))
+    let (_, head) = verify(disk, &file, Index(0)).map_err(|error| open_failure(&label, error.into()))?;
+    Ok(head)
 }
 
-/// Verifies the commit that redb will open, and returns its head. Damage is an error of the kind `InvalidData`.
-fn verify(disk: &dyn Disk, file: &VerifiedFile, floor: Index) -> io::Result<v1::Head> {
+/// Returns the commit to open, which is verified, and its head. Damage is an error of the kind `InvalidData`.
+fn verify(disk: &dyn Disk, file: &VerifiedFile, floor: Index) -> io::Result<(Commit, v1::Head)> {
     let header = Header::read(file)?;
+    sometimes!(header.is_closed(), "a state was opened that had been closed");
+    sometimes!(!header.is_closed(), "a state was opened that had not been closed");
     let pages = Pages::of(file)?;
     let mut first_error = None;
     for commit in header.candidates().into_iter().filter(|_| header.has_known_layout()) {
         match commit.verify(disk, &pages).and_then(|()| head_of(&commit, &pages)) {
-            Ok(head) if head.applied_index >= floor.0 => return Ok(head),
+            Ok(head) if head.applied_index >= floor.0 => return Ok((commit, head)),
             Ok(head) => {
                 let why = format!("it ends at entry {}, and the log begins at {}", head.applied_index, floor.next());
                 return Err(first_error.unwrap_or_else(|| invalid(why)));

@@ -26,6 +26,11 @@ pub(super) const COMMIT_BYTES: usize = 128;
 const REGION_PAGES: u64 = 1 << 20;
 /// No row is large enough for a longer leaf.
 const LEAF_BYTES_MAX: usize = 8 << 20;
+/// Where the header has its flags.
+const FLAGS_AT: usize = 9;
+const SECOND_IS_PRIMARY: u8 = 1;
+const IS_OPEN: u8 = 2;
+const HAS_TWO_PHASES: u8 = 4;
 const LEAF: u8 = 1;
 const BRANCH: u8 = 2;
 
@@ -58,19 +63,41 @@ impl Header {
         [12, 16, 20].map(|at| number(&self.0, at)) == [PAGE_BYTES, 0, REGION_PAGES as usize].map(Some)
     }
 
+    /// Whether the last process that had the file has closed it.
+    pub(super) fn is_closed(&self) -> bool {
+        !self.has(IS_OPEN)
+    }
+
+    fn has(&self, flag: u8) -> bool {
+        self.0[FLAGS_AT] & flag != 0
+    }
+
     /// The bytes of both commits, with the one that is marked as primary first.
     pub(super) fn slots(&self) -> [[u8; COMMIT_BYTES]; 2] {
-        let primary = usize::from(self.0[9] & 1);
+        let primary = usize::from(self.has(SECOND_IS_PRIMARY));
         [primary, 1 - primary].map(|slot| array(&self.0, 64 + slot * COMMIT_BYTES).expect("the header has two slots"))
     }
 
-    /// The commits that redb would try, in its order. A crash can tear the newer one, unless it was written in two phases.
+    /// The commits to try, in order. After a crash there are two, because the log still has what the older one lacks.
     pub(super) fn candidates(&self) -> Vec<Commit> {
-        let has_two_phases = self.0[9] & 4 != 0;
-        let slots = self.slots().into_iter().take(if has_two_phases { 1 } else { 2 });
-        let mut commits: Vec<Commit> = slots.filter_map(|slot| Commit::parse(&slot)).collect();
-        commits.sort_by_key(|commit| std::cmp::Reverse(commit.number));
+        let count = if self.has(HAS_TWO_PHASES) && self.is_closed() { 1 } else { 2 };
+        let mut commits: Vec<Commit> = self.slots()[..count].iter().filter_map(|slot| Commit::parse(slot)).collect();
+        if !self.has(HAS_TWO_PHASES) {
+            // The crash may have kept the flag from changing with the commit.
+            commits.sort_by_key(|commit| std::cmp::Reverse(commit.number));
+        }
         commits
+    }
+
+    /// Makes redb open the first candidate that is whole, which is `commit`. redb trusts a primary commit that was written
+    /// in two phases. Without that flag it verifies both, and rebuilds its allocator.
+    pub(super) fn select(mut self, commit: &Commit, file: &dyn StorageBackend) -> io::Result<()> {
+        let is_primary = Commit::parse(&self.slots()[0]).is_some_and(|primary| primary.number == commit.number);
+        if is_primary || !self.has(HAS_TWO_PHASES) {
+            return Ok(());
+        }
+        self.0[FLAGS_AT] &= !HAS_TWO_PHASES;
+        file.write(0, &self.0)
     }
 }
 
