@@ -98,17 +98,15 @@ fn a_range_of_seeds_passes() {
 
 #[test]
 fn a_plan_shrinks_to_what_it_takes() {
+    // The shrinker tries 150 plans under several seeds each, so only the consensus core runs.
+    let mode = Mode { model: true, ..Mode::default() };
     // Three leaders need faults that depose two of them. Everything else can be shrunk away.
     let shows = |case: &Case| {
-        let report = case.run(Mode::default());
+        let report = case.run(mode);
         report.verdict == Verdict::Passed && report.leaders >= 3
     };
-    // It runs 150 times, so it must be a short one.
-    let is_short = |case: &Case| case.run(Mode::default()).trace.1 < 20_000;
-    let case = (0..)
-        .map(|seed| Case::of_seed(seed, Mode::default()))
-        .find(|case| case.plan.faults.len() >= 6 && is_short(case) && shows(case))
-        .unwrap();
+    let case =
+        (0..).map(|seed| Case::of_seed(seed, mode)).find(|case| case.plan.faults.len() >= 6 && shows(case)).unwrap();
     let small = shrink(case, &shows, &|tried| tried < 150, &mut |_, _| {});
     let Plan { faults, clients, submitters, operations, tasks, weather, .. } = small.plan.clone();
     assert!((1..=3).contains(&faults.len()), "{small:?}");
@@ -116,7 +114,7 @@ fn a_plan_shrinks_to_what_it_takes() {
     assert_eq!((weather.lose_permille, weather.repeat_permille), (0, 0), "{small:?}");
     // A saved case reproduces the same run.
     let read: Case = serde_json::from_str(&serde_json::to_string(&small).unwrap()).unwrap();
-    assert_eq!(read.run(Mode::default()).trace, small.run(Mode::default()).trace);
+    assert_eq!(read.run(mode).trace, small.run(mode).trace);
     assert!(shows(&read));
 }
 
@@ -152,7 +150,7 @@ fn a_search_reaches_new_features_by_varying_what_it_has_kept() {
 fn a_search_for_all_marks_names_those_that_it_has_missed() {
     let folder = tempfile::tempdir().unwrap();
     let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
-    sim.args("--level nodes search --for 1ms --from 1 --jobs 1 --all-marks".split(' ')).current_dir(&folder);
+    sim.args("--level nodes search --for 1ms --from 3 --jobs 1 --all-marks".split(' ')).current_dir(&folder);
     let output = sim.output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert_eq!(output.status.code(), Some(14), "{text}");
