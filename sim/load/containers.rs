@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairn_model::error::Reject;
 use cairn_model::io::{BoxError, RngStream};
 use cairn_model::proto::v1::{self, control_job};
 use cairn_model::proto::v1::{ContainerNetwork, NetworkSpec, PortMapping, RevertJob, VolumeOrder, volume_order};
@@ -283,7 +284,7 @@ async fn move_sharers(client: &Client, cluster: &Cluster, rng: &mut RngStream) -
     let is_together = healthy_on(client, FILES).await? == target;
     // A first error may fail one move, and a second the return of the other volume.
     if !is_together && cluster.world.ledger.volume_errors() >= errors_before + 2 {
-        return move_volume(client, cluster, FILES, target, rng).await.map_err(Into::into);
+        return move_volume(client, cluster, FILES, target, rng).await;
     }
     if !is_together || healthy_on(client, SIDECAR).await? != target {
         return Err("the sharers have not moved together".into());
@@ -291,19 +292,26 @@ async fn move_sharers(client: &Client, cluster: &Cluster, rng: &mut RngStream) -
     Ok(())
 }
 
-/// A move may fail only if the simulator has made a disk fail meanwhile. It is then ordered again.
+/// A move may fail only if the simulator has made a disk fail meanwhile. It is then ordered again at once, which may be
+/// refused while the other volume returns.
 async fn move_volume(
     client: &Client,
     cluster: &Cluster,
     job: &str,
     to: u64,
     rng: &mut RngStream,
-) -> Result<(), ClientError> {
+) -> Result<(), BoxError> {
+    let mut after_failure = None;
     loop {
         let errors_before = cluster.world.ledger.volume_errors();
         match order(client, job, volume_order::Verb::Move, to, rng).await {
-            Err(_) if cluster.world.ledger.volume_errors() > errors_before => {}
-            result => return result,
+            Err(_) if cluster.world.ledger.volume_errors() > errors_before => {
+                after_failure = Some(Patience::begin(SETTLED_MAX));
+            }
+            Err(ClientError::Rejected(Reject::Conflict(why))) if let Some(patience) = &after_failure => {
+                patience.pause(&why).await?;
+            }
+            result => return Ok(result?),
         }
     }
 }

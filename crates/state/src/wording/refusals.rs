@@ -129,6 +129,9 @@ codes! {
     KeyReused {} = "key_reused", Reject::Conflict
         => "this Idempotency-Key was used for another request; give each request a key of its own".into();
 
+    LinkedVolumeArriving { volume: &'a str, linked: &'a str } = "linked_volume_arriving", Reject::Conflict
+        => format!("{volume} must move together with {linked}, which is on its way to the same worker; repeat this when it has arrived");
+
     ClusterIsHeld {} = "cluster_is_held", Reject::Conflict
         => "the cluster is held after a restore; first: cairn restore release. An instance waits for its volume".into();
     WorkerNotFound { worker: u64 } = "worker_not_found", Reject::NotFound => format!("worker {worker}");

@@ -69,6 +69,17 @@ impl World {
         assert_eq!(it.sides(), vec![(1, home); count as usize]);
         (it, home)
     }
+
+    /// Reports the result of a move in place of its worker. No error means success.
+    fn end_move(&mut self, place: u32, error: &str) {
+        let volume = self.volume(place);
+        let v1::VolumeOrder { token, to, .. } = volume.orders[0];
+        let worker = if volume.is_outgoing() { to } else { volume.home };
+        let result = Some(v1::OrderResult { token, error: error.into() });
+        let volumes =
+            vec![v1::VolumeReport { name: volume.name, token, attempt: volume.attempt, result, ..Default::default() }];
+        self.cluster.send(vec![Command::ReportVolumes(v1::ReportVolumes { worker, volumes, ..Default::default() })]);
+    }
 }
 
 #[test]
@@ -104,16 +115,29 @@ fn linked_volumes_stay_together_if_the_move_of_one_fails() {
     let (mut it, home) = World::with_sharer(2);
     it.order(0, Verb::Move, 0).unwrap();
     it.wait(3_000);
-    let volume = it.volume(1);
-    let v1::VolumeOrder { token, to, .. } = volume.orders[0];
-    let worker = if volume.is_outgoing() { to } else { home };
-    let result = Some(v1::OrderResult { token, error: "no storage space".into() });
-    let volumes =
-        vec![v1::VolumeReport { name: volume.name, token, attempt: volume.attempt, result, ..Default::default() }];
-    it.cluster.send(vec![Command::ReportVolumes(v1::ReportVolumes { worker, volumes, ..Default::default() })]);
+    it.end_move(1, "no storage space");
     it.wait(60_000);
     assert_eq!((it.volume(0).home, it.volume(1).home, it.sides()), (home, home, vec![(1, home); 2]));
     assert!(it.volume(0).finished.iter().any(|order| order.error == "no storage space"));
+}
+
+#[test]
+fn a_repeated_move_does_not_cross_a_linked_volume_that_returns() {
+    let (mut it, home) = World::with_sharer(2);
+    it.order(0, Verb::Move, 0).unwrap();
+    let is_copying = (0..40).any(|_| {
+        it.tick();
+        it.volume(0).is_outgoing() && it.volume(1).is_outgoing()
+    });
+    assert!(is_copying);
+    it.end_move(0, "");
+    it.end_move(1, "no storage space");
+    assert_ne!(it.volume(0).home, home);
+
+    let repeated = it.order(1, Verb::Move, 0);
+    it.wait(60_000);
+    assert_eq!((it.volume(0).home, it.volume(1).home, it.sides()), (home, home, vec![(1, home); 2]));
+    assert!(format!("{repeated:?}").contains("is on its way"), "{repeated:?}");
 }
 
 #[test]

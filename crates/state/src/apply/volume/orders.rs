@@ -29,9 +29,9 @@ use crate::rows;
 use crate::rows::network::allocation;
 use crate::rows::volume::group::Group;
 use crate::rows::volume::orders::admit_group;
-use crate::rows::volume::target::At;
+use crate::rows::volume::target::{At, destination};
 use crate::rows::volume::{borrow, drain, of_owner};
-use crate::wording::{EventDetail, OrderFacts, frozen};
+use crate::wording::{EventDetail, OrderFacts, RefusalDetail, frozen};
 
 /// Queues an order of a client, or of a drain.
 pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<OrderVolumeReply, ApplyError> {
@@ -75,6 +75,14 @@ pub(crate) fn order(apply: &mut Apply<'_>, request: &OrderVolume) -> Result<Orde
     }
     if is_of_drain && !drain::is_next(&at, &volume, id)? {
         return refuse(frozen::volume::NOT_ITS_TURN.into());
+    }
+    // After a failed move a linked volume may be returning, and the two would cross. A drain moves it again.
+    if order.verb() == Verb::Move
+        && !is_of_drain
+        && apply.has(format::LINKED_FAILURES)
+        && let Some(other) = at.group(&volume)?.elsewhere.iter().find(|it| destination(it) == Some(volume.home))
+    {
+        return Err(RefusalDetail::LinkedVolumeArriving { volume: name, linked: &other.owner() }.into());
     }
     let linked = match admit_group(&at, &volume, &mut order)? {
         Ok(linked) => linked,

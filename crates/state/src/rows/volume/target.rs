@@ -46,7 +46,7 @@ pub(super) fn level(volume: &Volume) -> u32 {
 }
 
 /// The worker that a volume is on once its moves are done.
-fn destination(volume: &Volume) -> Option<u64> {
+pub(crate) fn destination(volume: &Volume) -> Option<u64> {
     volume.orders.iter().rfind(|order| order.verb() == Verb::Move).map(|order| order.to)
 }
 
